@@ -29,7 +29,6 @@ fn main() -> anyhow::Result<()> {
 #[cfg(target_os = "linux")]
 mod subjects {
     mod access;
-    mod beside;
     mod catch_up;
     mod connections;
     mod cpu;
@@ -38,7 +37,6 @@ mod subjects {
     mod fleet;
     mod functions;
     mod idle;
-    mod latency;
     mod load;
     mod lookup;
     mod memory;
@@ -79,8 +77,6 @@ mod subjects {
         Padding(padding::Options),
         /// One consumer reads everything from disk, against bare sendfile of the same files
         CatchUp(catch_up::Options),
-        /// Latency of appends beside a consumer that catches up
-        Beside(beside::Options),
         /// Many queues against one
         Queues(queues::Options),
         /// From start to ready, with a full log
@@ -95,8 +91,6 @@ mod subjects {
         Functions(functions::Options),
         /// Delayed messages: how late they are, and their memory
         Timers(timers::Options),
-        /// From due to received, push and pop, against producing and a round trip
-        Latency(latency::Options),
         /// Pop against push on the same messages
         Throughput(throughput::Options),
         /// One durable message in flight, against a raw durable write and a round trip
@@ -153,7 +147,6 @@ mod subjects {
                 Subject::Write(options) => write::run(place, options),
                 Subject::Padding(options) => padding::run(place, options),
                 Subject::CatchUp(options) => catch_up::run(place, options),
-                Subject::Beside(options) => beside::run(place, options),
                 Subject::Queues(options) => queues::run(place, options),
                 Subject::Restart(options) => restart::run(place, options),
                 Subject::Functions(options) => functions::run(place, options),
@@ -161,7 +154,6 @@ mod subjects {
                 Subject::Memory(options) => memory::run(options),
                 Subject::Filter(options) => filter::run(options),
                 Subject::Timers(options) => timers::run(place, options),
-                Subject::Latency(options) => latency::run(place, options),
                 Subject::Throughput(options) => throughput::run(place, options),
                 Subject::One(options) => one::run(place, options),
                 Subject::Produce(options) => produce::run(place, options),

@@ -6,28 +6,45 @@ import (
 	"context"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
 )
 
 type driver struct {
-	js      jetstream.JetStream
-	durable bool
-	batches atomic.Int64
+	js       jetstream.JetStream
+	durable  bool
+	replicas int
+	batches  atomic.Int64
 }
 
-func connect(address string, durable bool) *driver {
+func (d *driver) connect(address string) {
 	connection := must(nats.Connect(address, nats.NoReconnect()))
-	js := must(jetstream.New(connection, jetstream.WithDefaultTimeout(timeout)))
-	return &driver{js: js, durable: durable}
+	d.js = must(jetstream.New(connection, jetstream.WithDefaultTimeout(timeout)))
 }
 
+// create connects to the leader of a replicated stream, as the other clients do. Its name is its port.
 func (d *driver) create(topic string) {
 	config := jetstream.StreamConfig{
-		Name: topic, Storage: jetstream.FileStorage, AllowAtomicPublish: d.durable,
+		Name: topic, Storage: jetstream.FileStorage, AllowAtomicPublish: d.durable, Replicas: d.replicas,
 	}
-	must(d.js.CreateStream(context.Background(), config))
+	// A new cluster fails or ignores requests until it has elected a leader.
+	for begun := time.Now(); ; time.Sleep(100 * time.Millisecond) {
+		attempt, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		stream, err := d.js.CreateStream(attempt, config)
+		cancel()
+		if err != nil && time.Since(begun) < timeout {
+			continue
+		}
+		check(err)
+		if d.replicas > 1 {
+			d.js.Conn().Close()
+			port := must(strconv.Atoi(stream.CachedInfo().Cluster.Leader))
+			d.connect("127.0.0.1:" + strconv.Itoa(port))
+		}
+		return
+	}
 }
 
 func (d *driver) stored(topic string) int64 {

@@ -1,5 +1,5 @@
 // Executes the requests of bench/src/goals/peers/protocol.rs on NATS JetStream. The arguments are
-// the address of the server and whether it is durable. Any error ends the process.
+// the address of a server, whether it is durable, and the number of replicas. Any error ends the process.
 package main
 
 import (
@@ -43,7 +43,8 @@ type result struct {
 func main() {
 	// With a heap this small, the default would collect after every few thousand messages.
 	debug.SetGCPercent(1000)
-	d := connect(os.Args[1], must(strconv.ParseBool(os.Args[2])))
+	d := &driver{durable: must(strconv.ParseBool(os.Args[2])), replicas: must(strconv.Atoi(os.Args[3]))}
+	d.connect(os.Args[1])
 	for requests := bufio.NewScanner(os.Stdin); requests.Scan(); {
 		done := execute(d, strings.Fields(requests.Text()))
 		slices.Sort(done.latencies)

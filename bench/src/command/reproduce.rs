@@ -1,7 +1,7 @@
 //! `reproduce`: measures the goals of RingMQ again, and writes `bench/RESULTS.md`.
 //!
 //! cargo builds and runs the benchmark in a checkout. The page is written from all results that are
-//! kept there, so one subject can be measured alone.
+//! kept there, so one subject or one row of the scoreboard can be measured alone.
 
 use std::path::Path;
 use std::process::Command;
@@ -14,20 +14,32 @@ use super::usage::Usage;
 use crate::args::Reproduce;
 use crate::goals::kept::{Kept, read_all};
 use crate::goals::page::page;
-use crate::goals::peers::{self, summary};
-use crate::goals::picture::picture;
+use crate::goals::peers;
+use crate::goals::scoreboard::{self, ENTRIES, Entry, Scoreboard};
 use crate::goals::subjects::{SUBJECTS, Subject};
+
+/// The arguments of cargo that build and start the benchmark.
+const CARGO_ARGUMENTS: [&str; 6] = ["bench", "-p", "ringmq-benchmarks", "--bench", "goals", "--"];
+/// Names a build of the benchmark to run instead.
+const PROGRAM: &str = "BENCH_GOALS";
 
 pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
     if args.list {
         for subject in &SUBJECTS {
             println!("{:<12}{}", subject.name, subject.title);
         }
+        println!("{:<12}All of the following rows", scoreboard::NAME);
+        println!("{:<12}The rows beside Kafka, NATS JetStream, RocketMQ and Iggy", peers::SUBJECT);
+        for entry in &ENTRIES {
+            println!("{:<12}{}", entry.number, entry.title);
+        }
         return Ok(());
     }
-    if let Some(unknown) = args.subjects.iter().find(|n| SUBJECTS.iter().all(|s| s.name != **n)) {
-        let known: Vec<&str> = SUBJECTS.iter().map(|subject| subject.name).collect();
-        let text = format!("there is no subject {unknown}: there are {}", known.join(", "));
+    let is_known = |name: &str| {
+        SUBJECTS.iter().any(|it| it.name == name) || ENTRIES.iter().any(|it| it.is_named(name))
+    };
+    if let Some(unknown) = args.subjects.iter().find(|name| !is_known(name)) {
+        let text = format!("there is no subject {unknown}: --list names all subjects and rows");
         return Err(Usage(text).into());
     }
     let bench = args.checkout.join("bench");
@@ -41,26 +53,38 @@ pub(super) fn run(args: &Reproduce) -> anyhow::Result<()> {
     if let Some(iggy) = args.iggy.as_ref().filter(|iggy| !iggy.join("iggy-server").is_file()) {
         return Err(Usage(format!("--iggy: there is no iggy-server in {}", iggy.display())).into());
     }
-    let results = bench.join("results");
-    let is_wanted = |subject: &&Subject| {
-        args.subjects.is_empty() || args.subjects.iter().any(|name| name == subject.name)
-    };
-    for subject in SUBJECTS.iter().filter(|_| !args.page_only).filter(is_wanted) {
-        subject.keep(&results, &measure(subject, args)?)?;
-    }
-    write_page(&bench)
+    let measured = if args.page_only { Ok(()) } else { measure_all(&bench.join("results"), args) };
+    // The runs before a failure are kept, so the page must have them.
+    measured.and(write_page(&bench))
 }
 
-/// Writes the page and its pictures from the results in the folder `bench`.
+fn measure_all(results: &Path, args: &Reproduce) -> anyhow::Result<()> {
+    let names = &args.subjects;
+    let is_selected =
+        |entry: &&Entry| names.is_empty() || names.iter().any(|name| entry.is_named(name));
+    let selected: Vec<&Entry> = ENTRIES.iter().filter(is_selected).collect();
+    let mut board = Scoreboard::read(results)?;
+    for entries in selected.chunk_by(|a, b| a.run == b.run) {
+        let numbers: Vec<String> = entries.iter().map(|entry| entry.number.to_string()).collect();
+        let rows = format!("--rows={}", numbers.join(","));
+        let mut arguments: Vec<&str> = entries[0].run.to_vec();
+        arguments.extend(entries[0].is_of_peers().then_some(rows.as_str()));
+        board.merge(entries, measure(&arguments, args)?)?;
+        board.write(results)?;
+    }
+    let is_wanted =
+        |subject: &&Subject| names.is_empty() || names.iter().any(|name| name == subject.name);
+    for subject in SUBJECTS.iter().filter(is_wanted) {
+        subject.keep(results, &measure(&subject.arguments(), args)?)?;
+    }
+    Ok(())
+}
+
+/// Writes the page and its chart from the results in the folder `bench`.
 fn write_page(bench: &Path) -> anyhow::Result<()> {
     let all = read_all(&bench.join("results"))?;
-    let rows = all
-        .iter()
-        .flat_map(|(subject, kept)| kept.results.rows.iter().map(|row| (subject.name, row)));
-    let mut files = vec![("RESULTS.md", page(&all)?), ("results/goals.svg", picture(rows)?)];
-    if let Some((_, kept)) = all.iter().find(|(subject, _)| subject.name == peers::SUBJECT) {
-        files.push(("results/peers.svg", summary::chart(&kept.results)?));
-    }
+    let board = Scoreboard::read(&bench.join("results"))?;
+    let files = [("RESULTS.md", page(&board, &all)?), ("results/scoreboard.svg", board.chart()?)];
     for (name, text) in files {
         let path = bench.join(name);
         std::fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
@@ -69,16 +93,24 @@ fn write_page(bench: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the benchmark in a checkout.
-fn measure(subject: &Subject, args: &Reproduce) -> anyhow::Result<Kept> {
+/// Runs the benchmark in a checkout. The first argument is the subject.
+fn measure(arguments: &[&str], args: &Reproduce) -> anyhow::Result<Kept> {
     let out = tempfile::tempdir().context("making a directory for the result")?;
-    let iggy = args.iggy.as_ref().filter(|_| subject.name == peers::SUBJECT);
-    let command =
-        format!("cargo {}{}", subject.arguments().join(" "), iggy.map_or("", |_| " --iggy DIR"));
+    let iggy = args.iggy.as_ref().filter(|_| arguments[0] == peers::SUBJECT);
+    let command = format!(
+        "cargo {} {}{}",
+        CARGO_ARGUMENTS.join(" "),
+        arguments.join(" "),
+        iggy.map_or("", |_| " --iggy DIR")
+    );
     eprintln!("{command}");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let mut run = Command::new(cargo);
-    run.current_dir(&args.checkout).args(subject.arguments()).arg("--out").arg(out.path());
+    let program = std::env::var_os(PROGRAM);
+    let mut run = Command::new(program.as_ref().unwrap_or(&cargo));
+    if program.is_none() {
+        run.args(CARGO_ARGUMENTS);
+    }
+    run.current_dir(&args.checkout).args(arguments).arg("--out").arg(out.path());
     if let Some(directory) = &args.dir {
         run.arg("--dir").arg(std::path::absolute(directory)?);
     }
@@ -86,7 +118,8 @@ fn measure(subject: &Subject, args: &Reproduce) -> anyhow::Result<Kept> {
         // cargo runs a benchmark in another directory.
         run.arg("--iggy").arg(std::path::absolute(iggy)?);
     }
-    let status = run.status().context("starting cargo")?;
+    let status =
+        run.status().with_context(|| format!("starting {}", run.get_program().display()))?;
     if !status.success() {
         bail!("{command} ended with {status}");
     }
@@ -95,7 +128,7 @@ fn measure(subject: &Subject, args: &Reproduce) -> anyhow::Result<Kept> {
         commit: commit_of(&args.checkout),
         measured_at_ms: since_epoch_ms(),
         environment: Environment::read(args.dir.as_deref().unwrap_or(&args.checkout)),
-        results: read_json(&out.path().join(format!("{}.json", subject.command)))?,
+        results: read_json(&out.path().join(format!("{}.json", arguments[0])))?,
     })
 }
 

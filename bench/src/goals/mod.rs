@@ -7,7 +7,8 @@
 pub mod kept;
 pub mod page;
 pub mod peers;
-pub mod picture;
+mod picture;
+pub mod scoreboard;
 pub mod subjects;
 
 use ringmq_load::text::{duration_us, grouped, table};
@@ -23,6 +24,16 @@ pub enum Goal {
     AtMost(f64),
     /// None: the figure is only shown.
     Shown,
+}
+
+impl Goal {
+    fn holds(self, value: f64) -> Option<bool> {
+        match self {
+            Goal::AtLeast(goal) => Some(value >= goal),
+            Goal::AtMost(goal) => Some(value <= goal),
+            Goal::Shown => None,
+        }
+    }
 }
 
 /// One figure.
@@ -41,11 +52,17 @@ pub struct Row {
     pub unit: String,
     /// The bound.
     pub goal: Goal,
+    /// `figure / against` in each round, if the rounds are paired.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ratios: Vec<f64>,
 }
 
 impl Row {
     /// The ratio, or the figure itself when it is not compared.
     pub(crate) fn judged(&self) -> f64 {
+        if !self.ratios.is_empty() {
+            return median(&self.ratios);
+        }
         self.against.map_or(self.figure, |against| self.figure / against)
     }
 
@@ -83,11 +100,7 @@ impl Row {
 
     /// Whether the goal holds; `None` without one.
     pub fn holds(&self) -> Option<bool> {
-        match self.goal {
-            Goal::AtLeast(goal) => Some(self.judged() >= goal),
-            Goal::AtMost(goal) => Some(self.judged() <= goal),
-            Goal::Shown => None,
-        }
+        self.goal.holds(self.judged())
     }
 }
 
@@ -119,13 +132,47 @@ impl Results {
     ) {
         let (unit, compared_with) = (unit.to_owned(), compared_with.to_owned());
         let (what, against) = (what.into(), Some(against));
-        self.rows.push(Row { what, figure, against, compared_with, unit, goal });
+        self.rows.push(Row {
+            what,
+            figure,
+            against,
+            compared_with,
+            unit,
+            goal,
+            ratios: Vec::new(),
+        });
+    }
+
+    /// The same from the rounds of both sides. The median of their ratios is judged, so a drift of
+    /// the machine cancels out.
+    pub fn paired(
+        &mut self,
+        what: impl Into<String>,
+        unit: &str,
+        (ours, theirs): (&[f64], &[f64]),
+        compared_with: &str,
+        goal: Goal,
+    ) {
+        assert_eq!(ours.len(), theirs.len(), "both sides have a turn in each round");
+        self.ratio(what, unit, (median(ours), median(theirs)), compared_with, goal);
+        let row = self.rows.last_mut().expect("it was added");
+        row.ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
+        // A short round can take less than one tick of CPU time, and JSON has no infinity.
+        row.ratios.retain(|ratio| ratio.is_finite());
     }
 
     /// Adds a figure that is not compared.
     pub fn figure(&mut self, what: impl Into<String>, unit: &str, figure: f64, goal: Goal) {
         let (what, unit, compared_with) = (what.into(), unit.to_owned(), String::new());
-        self.rows.push(Row { what, figure, against: None, compared_with, unit, goal });
+        self.rows.push(Row {
+            what,
+            figure,
+            against: None,
+            compared_with,
+            unit,
+            goal,
+            ratios: Vec::new(),
+        });
     }
 
     /// Adds a line.

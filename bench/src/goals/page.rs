@@ -1,4 +1,4 @@
-//! `bench/RESULTS.md`: how many goals hold, which are missed and why, and a line for each subject.
+//! `bench/RESULTS.md`: the scoreboard, and a line for each subject that guards against regressions.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -7,26 +7,28 @@ use ringmq_load::environment::utc;
 
 use super::Row;
 use super::kept::Kept;
-use super::peers::{self, summary};
+use super::scoreboard::Scoreboard;
 use super::subjects::Subject;
 
 const MISSED: Option<bool> = Some(false);
 
 /// The page.
-pub fn page(all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
-    let goals = || all.iter().flat_map(|(_, kept)| with_goal(kept));
-    let held = goals().filter(|row| row.holds() == Some(true)).count();
+pub fn page(board: &Scoreboard, all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
     let mut text = String::new();
-    writeln!(text, "# What RingMQ reaches\n")?;
+    writeln!(text, "# What RingMQ reaches\n\n## Scoreboard\n")?;
+    writeln!(text, "![Every row of the scoreboard](results/scoreboard.svg)\n")?;
     writeln!(
         text,
-        "**{held} of {} goals hold.** Most compare RingMQ with the least code that does the same \
-         work. Both sides are interleaved in one run, and a result is the median of its \
-         rounds ([how to read them](README.md#the-benchmark-goals)).\n",
-        goals().count()
+        "Ratios with a lower target compare speed. Those with an upper one compare cost, and the \
+         chart inverts them. Bold ones miss their target. In rows 11 and 12, the other brokers \
+         deliver messages that are not on disk yet, and in row 23 they acknowledge such messages \
+         ([method](README.md#scoreboard)).\n"
     )?;
+    writeln!(text, "{}\n{}", board.table(), board.peers_table())?;
+    machines(&mut text, board.runs.iter())?;
+    writeln!(text, "\n## Regression checks\n")?;
     missed(&mut text, all)?;
-    writeln!(text, "| subject | RingMQ | compared with | goals | commit |")?;
+    writeln!(text, "| subject | RingMQ | compared with | limits | commit |")?;
     writeln!(text, "|---|---:|---|---|---|")?;
     for (subject, kept) in all {
         let rows = &kept.results.rows;
@@ -42,27 +44,12 @@ pub fn page(all: &[(&Subject, Kept)]) -> Result<String, fmt::Error> {
     if all.iter().any(|(_, kept)| kept.environment.disk_is_in_memory()) {
         writeln!(text, "¹ On a [RAM disk](README.md#ram-disk): the CPU is the limit.\n")?;
     }
-    machines(&mut text, all)?;
-    if let Some((subject, kept)) = all.iter().find(|(subject, _)| subject.name == peers::SUBJECT) {
-        writeln!(text, "\n**{}** ([method](README.md#other-brokers)):\n", subject.title)?;
-        writeln!(text, "![RingMQ against the best other broker](results/peers.svg)\n")?;
-        text += &summary::table(&kept.results);
-    }
-    writeln!(text, "\n<details><summary>Every goal</summary>\n")?;
-    writeln!(text, "![How near each result is to its goal](results/goals.svg)\n")?;
-    writeln!(text, "| | goal | RingMQ | compared with | |\n|---|---|---:|---|---|")?;
-    for (subject, kept) in all {
-        for row in with_goal(kept) {
-            let goal = format!("{}: {}", row.what, row.asks().unwrap_or_default());
-            let (shown, compared, verdict) = (row.shown(), row.compared(), row.verdict());
-            writeln!(text, "| `{}` | {goal} | {shown} | {compared} | {verdict} |", subject.name)?;
-        }
-    }
-    writeln!(text, "\n</details>\n")?;
+    machines(&mut text, all.iter().map(|(_, kept)| kept))?;
+    writeln!(text)?;
     writeln!(
         text,
         "`ringmq-bench reproduce` writes this page, and `ringmq-bench reproduce NAME` measures one \
-         subject again. The files in [results](results) have every result and round, with machine, \
+         subject or row again. The files in [results](results) have every result and round, with machine, \
          commit and command."
     )?;
     Ok(text)
@@ -93,7 +80,7 @@ fn missed(text: &mut String, all: &[(&Subject, Kept)]) -> fmt::Result {
     if reasons.is_empty() {
         return Ok(());
     }
-    writeln!(text, "Missed:\n")?;
+    writeln!(text, "Beyond their limits:\n")?;
     for (why, names) in reasons {
         writeln!(text, "- {}: {why}.", names.join(", "))?;
     }
@@ -113,15 +100,16 @@ fn tally(kept: &Kept) -> String {
 }
 
 /// When and on which machines the subjects were measured.
-fn machines(text: &mut String, all: &[(&Subject, Kept)]) -> fmt::Result {
+fn machines<'a>(text: &mut String, all: impl Iterator<Item = &'a Kept> + Clone) -> fmt::Result {
     let mut machines: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for (subject, kept) in all {
+    for kept in all.clone() {
         let of = &kept.environment;
-        let machine = format!("{} cores of {}", of.cores, of.cpu);
-        machines.entry(machine).or_default().push(subject.name);
+        let disk = if of.disk_is_in_memory() { " with a RAM disk" } else { "" };
+        let machine = format!("{} cores of {}{disk}", of.cores, of.cpu);
+        machines.entry(machine).or_default().push(&kept.results.subject);
     }
     let date = |kept: &Kept| utc(kept.measured_at_ms)[..10].to_owned();
-    let dates = || all.iter().map(|(_, kept)| date(kept));
+    let dates = || all.clone().map(date);
     let (first, last) = (dates().min().unwrap_or_default(), dates().max().unwrap_or_default());
     let when =
         if first == last { format!("on {first}") } else { format!("from {first} to {last}") };
@@ -144,7 +132,10 @@ mod tests {
         let bench = Path::new(env!("CARGO_MANIFEST_DIR"));
         let all = read_all(&bench.join("results")).unwrap();
         let written = std::fs::read_to_string(bench.join("RESULTS.md")).unwrap();
-        assert_eq!(page(&all).unwrap(), written, "run `ringmq-bench reproduce --page-only`");
+        let board = Scoreboard::read(&bench.join("results")).unwrap();
+        let chart = std::fs::read_to_string(bench.join("results/scoreboard.svg")).unwrap();
+        let made = (page(&board, &all).unwrap(), board.chart().unwrap());
+        assert_eq!(made, (written, chart), "run `ringmq-bench reproduce --page-only`");
         for (subject, kept) in &all {
             let misses = with_goal(kept).any(|row| row.holds() == MISSED);
             assert!(!misses || !subject.why_missed.is_empty(), "{}: say why", subject.name);

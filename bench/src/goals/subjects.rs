@@ -1,5 +1,5 @@
-//! What `reproduce` measures: the subjects of the benchmark `goals`, with the options of their
-//! goals.
+//! The subjects of the benchmark `goals` that guard against regressions, with the options of their
+//! limits.
 
 /// One call of the benchmark.
 #[derive(Debug)]
@@ -20,22 +20,16 @@ const fn subject(name: &'static str, title: &'static str) -> Subject {
     Subject { name, command: name, title, options: &[], why_missed: "" }
 }
 
-const LEAST_CODE: &str = "the least code that does the same work misses the goal too";
-const DISK: &str = "the disk is the limit";
 const UNKNOWN: &str = "the cause has not been profiled";
 
 /// All of them, in the order of the page.
-pub const SUBJECTS: [Subject; 36] = [
+pub const SUBJECTS: [Subject; 33] = [
     Subject {
         why_missed: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
     },
     subject("padding", "Padding in the log"),
-    Subject {
-        why_missed: "the client crate verifies and decodes every record on one thread",
-        ..subject("catch-up", "A consumer that reads everything from disk")
-    },
-    subject("beside", "Appending while a consumer catches up"),
+    subject("catch-up", "A consumer that reads everything from disk"),
     Subject { why_missed: UNKNOWN, ..subject("queues", "Many queues") },
     Subject {
         options: &["--mib", "10240"],
@@ -56,56 +50,33 @@ pub const SUBJECTS: [Subject; 36] = [
         ..subject("functions", "Filter functions")
     },
     subject("timers", "Delayed messages"),
-    Subject { options: &["--loops", "16"], ..subject("latency", "From due to received") },
-    Subject { why_missed: UNKNOWN, ..subject("throughput", "Consuming stored messages") },
+    subject("throughput", "Consuming stored messages"),
     subject("one", "One durable message in flight"),
     subject("stalls", "Stalls of lone messages, and those of the host"),
-    Subject { why_missed: DISK, ..subject("produce", "Batches of 100 at full speed") },
+    subject("produce", "Batches of 100 at full speed"),
     Subject {
         command: "produce",
         options: &["--batch", "900", "--in-flight", "8"],
-        why_missed: DISK,
         ..subject("large", "Batches of 1 MiB at full speed")
     },
-    Subject {
-        why_missed: DISK,
-        ..subject("singles", "Single durable messages on many connections")
-    },
+    subject("singles", "Single durable messages on many connections"),
     Subject { why_missed: UNKNOWN, ..subject("sending", "Ways to send with the client crate") },
     Subject { why_missed: UNKNOWN, ..subject("noise", "Beside a noisy client") },
-    Subject { why_missed: LEAST_CODE, ..subject("tail", "A consumer of messages in memory") },
-    Subject { why_missed: UNKNOWN, ..subject("connections", "A thousand connections") },
-    Subject { why_missed: LEAST_CODE, ..subject("small", "Messages of 64 bytes") },
-    Subject {
-        why_missed: "it includes new memory for the growing tail cache, and the bare server \
-                     misses the goal too",
-        ..subject("cpu", "CPU of the broker for each message")
-    },
-    Subject { why_missed: LEAST_CODE, ..subject("load", "Tail latency at 70 % of full speed") },
+    subject("tail", "A consumer of messages in memory"),
+    subject("connections", "A thousand connections"),
+    subject("small", "Messages of 64 bytes"),
+    subject("cpu", "CPU of the broker for each message"),
+    subject("load", "Tail latency at 70 % of full speed"),
     Subject { why_missed: UNKNOWN, ..subject("idle", "A broker without work") },
     subject("runtimes", "The portable runtime"),
-    Subject {
-        why_missed: "both replicas write to one disk",
-        ..subject("replicas", "Two replicas of each message")
-    },
+    subject("replicas", "Two replicas of each message"),
     subject("moves", "Moving a queue"),
-    Subject {
-        why_missed: "TLS encrypts and copies every byte",
-        ..subject("access", "Access control and TLS")
-    },
+    subject("access", "Access control and TLS"),
     Subject {
         why_missed: "each message passes the gateway, which decodes it and encodes it again",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
-    Subject {
-        why_missed: "the mirror and both brokers share two cores, while the consumer only counts",
-        ..subject("mirror", "Copying from RocketMQ")
-    },
-    Subject {
-        why_missed: "the host stalls a busy machine every 100 ms, the disk takes no writes while it \
-                     flushes, and the client shares two cores with the broker",
-        ..subject(super::peers::SUBJECT, "Beside Kafka, NATS JetStream, RocketMQ and Iggy")
-    },
+    subject("mirror", "Copying from RocketMQ"),
     Subject {
         why_missed: "queries take a whole core at this rate; the memory has not been profiled",
         ..subject("routes", "A name server of 100 000 topics")
@@ -115,9 +86,8 @@ pub const SUBJECTS: [Subject; 36] = [
 ];
 
 impl Subject {
-    /// The arguments of cargo that measure it.
+    /// The arguments of the benchmark that measure it.
     pub fn arguments(&self) -> Vec<&'static str> {
-        let head = ["bench", "-p", "ringmq-benchmarks", "--bench", "goals", "--", self.command];
-        head.into_iter().chain(self.options.iter().copied()).collect()
+        [&[self.command][..], self.options].concat()
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::rig::cold;
 use anyhow::Context as _;
-use ringmq_load::limits::{CHUNK_BYTES, pair, sink};
+use ringmq_load::limits::{CHUNK_BYTES, pair};
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
@@ -17,15 +17,6 @@ const RANGE_BYTES: usize = 256 << 10;
 /// Length of a request for one queue, and of the head of its answer, in RingMQ's protocol.
 const REQUEST_BYTES: usize = 128;
 const HEAD_BYTES: usize = 128;
-
-/// Sends the files to a sink over the loopback.
-pub fn send_files(paths: &[PathBuf]) -> anyhow::Result<()> {
-    let (near, sink) = sink()?;
-    send_to(&near, paths)?;
-    drop(near);
-    sink.join().ok().context("the sink panicked")??;
-    Ok(())
-}
 
 /// Sends whole files to a socket.
 pub fn send_to(near: &TcpStream, paths: &[PathBuf]) -> anyhow::Result<()> {

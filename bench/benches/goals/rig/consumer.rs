@@ -2,7 +2,7 @@
 //! acknowledgements.
 
 use anyhow::{Context as _, ensure};
-use ringmq::{ConsumeFrom, Filter, PushConsumer, Received, SimpleConsumer};
+use ringmq::{Client, ConsumeFrom, Filter, PushConsumer, Received, SimpleConsumer};
 use ringmq_load::receive::{PushSettings, drain, push};
 use ringmq_load::run::Run;
 use ringmq_load::session::Session;
@@ -30,20 +30,15 @@ pub enum Consumer {
 }
 
 impl Consumer {
-    /// Starts one in a group of its own. A push consumer then owns at least `queues` queues.
-    pub async fn start(
-        mode: Mode,
-        session: &Session,
-        run: &Arc<Run>,
-        from: ConsumeFrom,
-        queues: usize,
-    ) -> anyhow::Result<Consumer> {
+    /// Starts one in a group of its own, at the first message.
+    pub async fn start(mode: Mode, session: &Session, run: &Arc<Run>) -> anyhow::Result<Consumer> {
         let (group, topic) = (format!("bench-{:x}", run.id), session.topic().to_owned());
+        let from = ConsumeFrom::First;
         let loops = match mode {
             Mode::Push => {
                 let (concurrency, waiting) = (64, 10_000);
                 let settings = PushSettings { group, topic, from, concurrency, waiting };
-                let consumer = push(session.client(0), run, &settings, queues).await?;
+                let consumer = push(session.client(0), run, &settings, 0).await?;
                 return Ok(Consumer::Push(consumer));
             }
             Mode::Pop(loops) => loops,
@@ -88,6 +83,14 @@ async fn pop(consumer: SimpleConsumer, run: Arc<Run>, stop: Arc<AtomicBool>) -> 
         }
     }
     Ok(())
+}
+
+/// Leaves a consumer group at the start of a topic. The broker then keeps the backlog in memory.
+pub async fn subscribe(client: &Client, group: &str, topic: &str) -> anyhow::Result<()> {
+    let builder = client.pull_consumer(group).subscribe(topic, Filter::all());
+    let mut consumer = builder.from(ConsumeFrom::First).build().await?;
+    consumer.poll(WAIT).await?;
+    Ok(consumer.close(CLOSE_LIMIT).await?)
 }
 
 /// Waits until every acknowledged message of the run has come.

@@ -2,6 +2,7 @@
 //! crate sends and reads, because the bare client has neither.
 
 use crate::rig::bed::{Bed, runtime};
+use crate::rig::consumer::subscribe;
 use crate::rig::place::Place;
 use crate::rig::requests::body;
 use anyhow::Context as _;
@@ -12,7 +13,7 @@ use rcgen::{
 };
 use ringmq::access::{Action, Rule, UserSpec};
 use ringmq::{Client, Compression, ConsumeFrom, Filter, Message, Producer, Tls, TopicSpec};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{Goal, Results, median};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -99,14 +100,10 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
             let goal = match (access && !tls, unit) {
                 (true, "messages/s") => Goal::AtLeast(0.95),
                 (true, "us/message") => Goal::AtMost(1.1),
-                _ if !access && what == "messages read" => Goal::AtLeast(0.8),
                 _ => Goal::Shown,
             };
-            let both = (median(&figures[at]), median(&all[0][at]));
-            results.ratio(format!("{what}, with {side}"), unit, both, "neither", goal);
-            let ratios: Vec<f64> =
-                figures[at].iter().zip(&all[0][at]).map(|(a, b)| a / b).collect();
-            results.note(rounds(&format!("{what}, {side}, ratio"), &ratios));
+            let both = (&figures[at][..], &all[0][at][..]);
+            results.paired(format!("{what}, with {side}"), unit, both, "a plain connection", goal);
         }
     }
     Ok(results)
@@ -189,6 +186,8 @@ impl Side {
     async fn measure(&self, round: usize, options: &Options) -> anyhow::Result<[f64; 6]> {
         let topic = format!("{TOPIC}-{round}");
         self.client.admin().create_topic(TopicSpec::new(&*topic).queues(1)).await?;
+        let group = format!("g-{round}");
+        subscribe(&self.client, &group, &topic).await?;
         let (body, cpu) = (body(options.body), || self.bed.broker.cpu_seconds());
         let messages = (options.batches * options.batch) as f64;
 
@@ -207,7 +206,7 @@ impl Side {
         }
         let (sent_s, between) = (begun.elapsed().as_secs_f64(), cpu()?);
 
-        let consumer = self.client.pull_consumer(format!("g-{round}"));
+        let consumer = self.client.pull_consumer(group);
         let consumer = consumer.subscribe(&*topic, Filter::all()).from(ConsumeFrom::First);
         let mut consumer = consumer.build().await?;
         let mut got = consumer.poll(WAIT).await?.len();

@@ -105,17 +105,15 @@ fn with_queues(
             broker.stop()?;
         }
     }
-    let goal = Goal::AtLeast(if queues == 1 { 0.9 } else { 0.6 });
     let name =
         |side: &str| format!("{side}, {queues} {}", if queues == 1 { "queue" } else { "queues" });
     let mut against_stream = |side: &str, rates: &[f64], goal| {
-        let figures = (median(rates), median(&streamed));
-        results.ratio(name(side), "GB/s", figures, "sendfile", goal);
+        results.paired(name(side), "GB/s", (rates, &streamed), "sendfile", goal);
     };
-    against_stream("bare client", &counted, goal);
+    against_stream("bare client", &counted, Goal::AtLeast(0.6));
     against_stream("bare answers", &answered, Goal::Shown);
     if !options.no_client {
-        against_stream("client crate", &client, Goal::AtLeast(0.9));
+        against_stream("client crate", &client, Goal::Shown);
     }
     results.figure(name("sent by transfer"), "of the bytes", median(&transferred), Goal::Shown);
     results.figure(name("broker CPU"), "s/GB", median(&cpu), Goal::Shown);

@@ -56,13 +56,13 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     let served = options.rounds * (1 + options.connections);
     let server = BareServer::start(place.folder()?, served, store)?;
     let runtime = runtime()?;
-    let mut latencies: [Latencies; 2] = Default::default();
+    let mut latencies: [Vec<Latencies>; 2] = Default::default();
     let (mut kept, mut full, mut floor) =
         ([const { Vec::new() }; 2], [const { Vec::new() }; 2], [const { Vec::new() }; 2]);
     for round in 0..options.rounds {
         for (side, connections) in [1, options.connections].into_iter().enumerate() {
             let (seen, rate) = at_a_rate(address, topic, connections, options)?;
-            latencies[side].merge(&seen);
+            latencies[side].push(seen);
             kept[side].push(rate);
             let mut servers = [(address, &mut full), (server.address, &mut floor)];
             // Each is first as often as last.
@@ -76,12 +76,12 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     }
     server.finish()?;
     let many = options.connections;
-    for (name, percent, goal) in
-        [("p50", 50.0, Goal::Shown), ("p99", 99.0, Goal::AtMost(2.0)), ("p99.9", 99.9, Goal::Shown)]
-    {
-        let us = |side: usize| latencies[side].at_ns(percent) as f64 / 1e3;
+    for (name, percent) in [("p50", 50.0), ("p99", 99.0), ("p99.9", 99.9)] {
+        let us = |side: usize| {
+            Vec::from_iter(latencies[side].iter().map(|round| round.at_ns(percent) as f64 / 1e3))
+        };
         let what = format!("{name} at {} messages/s, {many} connections", options.rate);
-        results.ratio(what, "us", (us(1), us(0)), ONE, goal);
+        results.paired(what, "us", (&us(1), &us(0)), ONE, Goal::Shown);
     }
     let what = format!("rate when {} messages/s are due, {many} connections", options.rate);
     let figures = (median(&kept[1]), median(&kept[0]));

@@ -22,8 +22,11 @@ pub struct Options {
     /// MiB that go in and out at a time: less than the broker's tail cache
     #[arg(long, default_value_t = 48)]
     mib: u64,
-    /// Times that this is done
-    #[arg(long, default_value_t = 40)]
+    /// Measurements of each side
+    #[arg(long, default_value_t = 5)]
+    rounds: u32,
+    /// Times that this is done in each
+    #[arg(long, default_value_t = 8)]
     times: u32,
     /// Messages in a batch
     #[arg(long, default_value_t = 100)]
@@ -44,8 +47,8 @@ struct Used {
 }
 
 impl Used {
-    fn both(self) -> f64 {
-        self.into + self.out
+    fn parts(self) -> [f64; 3] {
+        [self.into + self.out, self.into, self.out]
     }
 }
 
@@ -73,11 +76,8 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         let connect = |server: &BareServer| Wire::connect(server.address);
         let mut servers = [(&polling, connect(&polling)?), (&sleeping, connect(&sleeping)?)];
         let (mut used, mut least) = ([Used::default(); 2], [Used::default(); 2]);
-        for time in 0..=options.times {
-            if time == 1 {
-                // The first time is not counted: the broker clears memory then that it keeps.
-                (used, least) = Default::default();
-            }
+        let mut rounds = Vec::new();
+        for time in 0..=options.rounds * options.times {
             for ((bed, wire), used) in brokers.iter_mut().zip(&mut used) {
                 let topic = wire.create_topic(&format!("cpu-{name}-{time}"), 1)?;
                 let batches = [batch(topic)];
@@ -100,24 +100,28 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
                 read(wire, 0)?;
                 least.out += sender.cpu_seconds()? - before;
             }
+            if time.is_multiple_of(options.times) {
+                let round = [std::mem::take(&mut used), std::mem::take(&mut least)];
+                // The first time is not counted: the broker clears memory then that it keeps.
+                rounds.extend((time > 0).then_some(round));
+            }
         }
         drop(servers);
         polling.finish()?;
         sleeping.finish()?;
         let us = |seconds: f64| seconds * 1e6 / (u64::from(options.times) * records) as f64;
-        let what = format!("{name}, in and out once");
-        results.figure(&what, "us/message", us(used[0].both()), Goal::AtMost(1.0));
-        for (how, (used, least)) in
-            ["", ", without busy polling"].into_iter().zip(used.into_iter().zip(least))
-        {
-            for (what, figure, least) in [
-                ("in and out once", used.both(), least.both()),
-                ("in", used.into, least.into),
-                ("out", used.out, least.out),
-            ] {
-                let (what, figures) = (format!("{name}, {what}{how}"), (us(figure), us(least)));
+        for (kind, how) in ["", ", without busy polling"].into_iter().enumerate() {
+            for (part, what) in ["in and out once", "in", "out"].into_iter().enumerate() {
+                let of = |side: usize| {
+                    Vec::from_iter(
+                        rounds
+                            .iter()
+                            .map(|round: &[[Used; 2]; 2]| us(round[side][kind].parts()[part])),
+                    )
+                };
+                let what = format!("{name}, {what}{how}");
                 let with = "the bare server and sender";
-                results.ratio(what, "us/message", figures, with, Goal::Shown);
+                results.paired(what, "us/message", (&of(0), &of(1)), with, Goal::Shown);
             }
         }
     }

@@ -17,7 +17,7 @@ use crate::rig::requests::Batch;
 use crate::rig::traffic::{Read, Reader, fill_queues};
 use crate::rig::wire::Wire;
 use anyhow::Context as _;
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{Goal, Results, rounds};
 use ringmq_load::limits::sink;
 use ringmq_load::record::Latencies;
 use ringmq_schema::produce::Flush;
@@ -29,8 +29,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Latencies up to this are always allowed.
-const SPIKE_MS: f64 = 20.0;
 /// With a p50 above this the load was not kept up.
 const BEHIND_US: f64 = 500_000.0;
 const MIB: u64 = 1 << 20;
@@ -146,22 +144,12 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     // If a server falls behind for good, latencies only say how long the load lasted.
     let kept_up = |kind: usize| at(kind, 50.0) < BEHIND_US;
     for (kind, name) in KINDS.into_iter().enumerate() {
-        let goal = if kind == 1 && kept_up(kind) { Goal::AtMost(5.0) } else { Goal::Shown };
         let figures = (at(kind, 99.9), at(kind, 50.0));
-        results.ratio(format!("p99.9, {name}"), "us", figures, "its p50", goal);
+        results.ratio(format!("p99.9, {name}"), "us", figures, "its p50", Goal::Shown);
     }
+    let goal = if kept_up(1) { Goal::AtMost(1.0) } else { Goal::Shown };
     let tails = (at(1, 99.9), at(2, 99.9));
-    results.ratio(format!("p99.9, {}", KINDS[1]), "us", tails, "the bare server's", Goal::Shown);
-    // The median of the rounds: the longest of all is one moment of the disk, which may fall on
-    // either side.
-    let longest = |kind: usize| median(&seen[kind].longest_ms);
-    results.ratio(
-        format!("longest in a round, {}", KINDS[1]),
-        "ms",
-        (longest(1), longest(2).max(SPIKE_MS)),
-        "the bare server's, or 20 ms",
-        if kept_up(1) { Goal::AtMost(1.0) } else { Goal::Shown },
-    );
+    results.ratio(format!("p99.9, {}", KINDS[1]), "us", tails, "the bare server's", goal);
     for (kind, name) in KINDS.into_iter().enumerate().filter(|(kind, _)| !kept_up(*kind)) {
         let late = at(kind, 50.0) / 1e6;
         results.note(format!(

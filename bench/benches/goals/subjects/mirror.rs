@@ -57,7 +57,7 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         "messages/s",
         both,
         "RocketMQ's push consumer",
-        Goal::AtLeast(1.0),
+        Goal::Shown,
     );
     let mut peaks = Vec::new();
     for count in [options.many, options.many / 10] {

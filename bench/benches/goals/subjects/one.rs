@@ -91,16 +91,16 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     let client = &produced.response;
     let us = |latencies: &Latencies, percentile| latencies.at_ns(percentile) as f64 / 1e3;
     let sum = us(&raw, 50.0) + us(&trip, 50.0);
-    let goals = [Goal::AtMost(1.25), Goal::AtMost(2.0)];
-    for (side, latencies, [middle, end]) in [
-        ("bare client", &bare, goals),
-        ("client crate", client, goals),
-        ("bare client of a bare server", &floor, [Goal::Shown; 2]),
+    let limit = Goal::AtMost(1.25);
+    for (side, latencies, goal) in [
+        ("bare client", &bare, limit),
+        ("client crate", client, limit),
+        ("bare client of a bare server", &floor, Goal::Shown),
     ] {
         let (p50, tail) = ((us(latencies, 50.0), sum), (us(latencies, 99.9), us(&raw, 99.9)));
         let both = "a raw durable write and a round trip";
-        results.ratio(format!("p50, {side}"), "us", p50, both, middle);
-        results.ratio(format!("p99.9, {side}"), "us", tail, "a raw durable write", end);
+        results.ratio(format!("p50, {side}"), "us", p50, both, goal);
+        results.ratio(format!("p99.9, {side}"), "us", tail, "a raw durable write", Goal::Shown);
     }
     for (side, latencies) in [("bare client", &bare), ("client crate", client)] {
         let p50 = (us(latencies, 50.0), us(&floor, 50.0));

@@ -1,32 +1,32 @@
 //! RingMQ beside Kafka, NATS JetStream, RocketMQ and Iggy, each with its official client.
 //!
-//! Durability is a setting of each server, so all start twice: durable, and then not. Brokers are
+//! Durability is a setting of each server, so all start once for each setup. Brokers are
 //! interleaved within each workload, and another one begins in each round.
 
 use crate::rig::cpus::executor;
-use crate::rig::peers::{Installed, Peer, Side};
+use crate::rig::peers::{Installed, Peer, Setup, Side};
 use crate::rig::place::Place;
 use crate::rig::raw::{self, Blocks, Plan, Writer};
+use crate::rig::requests::Batch;
 use anyhow::{Context as _, anyhow};
 use clap::value_parser;
 use ringmq_bench::goals::peers::durability::{self, FlushCounter};
 use ringmq_bench::goals::peers::protocol::{BODY_BYTES, CALLERS, Request, Response};
 use ringmq_bench::goals::peers::{LATENCY, SUBJECT, THROUGHPUT};
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::scoreboard::ENTRIES;
+use ringmq_bench::goals::{Goal, Results, rounds};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const BATCH: u64 = 100;
 const BATCHES_IN_FLIGHT: u64 = 8;
-/// The topic of all workloads without a consumer.
+/// The topic of single messages without a consumer.
 const TOPIC: &str = "sent";
 /// As a limit of time or messages. It fits Java's `int`.
 const UNLIMITED: u64 = i32::MAX as u64;
 /// Lone messages during which flushes are counted.
 const CHECKED_MESSAGES: u64 = 500;
-/// The share of the raw disk that batches should reach when they are not durable.
-const RAW_SHARE: f64 = 0.85;
-const RAW_BYTES: u64 = 512 << 20;
+const RAW_BYTES: u64 = 2 << 30;
 /// A pass of the warm-up is this many times shorter than a round.
 const WARMUP_DIVISOR: u64 = 4;
 
@@ -35,15 +35,24 @@ pub struct Options {
     /// Brokers to compare with
     #[arg(long, value_delimiter = ',', default_value = "kafka,nats,rocketmq")]
     peers: Vec<Peer>,
+    /// Configurations of the servers
+    #[arg(long, value_delimiter = ',', default_value = "durable,async,replicated")]
+    setups: Vec<Setup>,
+    /// Rows of the scoreboard [default: all of the setups]
+    #[arg(long, value_delimiter = ',')]
+    rows: Vec<u8>,
     /// Directory with iggy-server; adds Iggy to the peers
     #[arg(long, value_name = "DIR")]
     iggy: Option<PathBuf>,
     /// Turns of each broker in each workload
-    #[arg(long, default_value_t = 3, value_parser = value_parser!(u8).range(1..))]
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..))]
     rounds: u8,
     /// Seconds of a turn; twice as many with one message in flight
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u64).range(1..=60))]
     seconds: u64,
+    /// Seconds of a turn of batches, which must outlast the caches; half as many if durable
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=60))]
+    bulk_seconds: u64,
     /// Seconds of load before a broker on a JVM is measured
     #[arg(long, default_value_t = 30)]
     warmup: u64,
@@ -62,6 +71,8 @@ enum Workload {
     Batches,
     EndToEnd,
     Backlog,
+    /// The consumer group exists before the backlog. That matters only to RingMQ.
+    GroupBacklog,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,17 +81,33 @@ enum Metric {
     P99,
     P999,
     Rate,
+    /// MB/s of RingMQ's records, against the raw disk.
+    Bytes,
 }
 
-const ROWS: [(&str, Workload, Metric); 7] = [
+/// Batches come last, because a disk can stall for seconds after them.
+const ROWS: [(&str, Workload, Metric); 9] = [
     ("one in flight, p50", Workload::Lone, Metric::P50),
     ("one in flight, p99.9", Workload::Lone, Metric::P999),
-    ("64 callers", Workload::Callers, Metric::Rate),
-    ("8 × batches of 100", Workload::Batches, Metric::Rate),
     ("end to end, p50", Workload::EndToEnd, Metric::P50),
     ("end to end, p99", Workload::EndToEnd, Metric::P99),
-    ("reading the backlog", Workload::Backlog, Metric::Rate),
+    ("64 callers", Workload::Callers, Metric::Rate),
+    ("backlog of an existing group", Workload::GroupBacklog, Metric::Rate),
+    ("backlog of a new group", Workload::Backlog, Metric::Rate),
+    ("8 × batches of 100", Workload::Batches, Metric::Rate),
+    ("bytes of records written", Workload::Batches, Metric::Bytes),
 ];
+
+impl Workload {
+    /// What the other brokers run in its place.
+    fn of_peers(self) -> Workload {
+        if self == Workload::GroupBacklog { Workload::Backlog } else { self }
+    }
+
+    fn is_bulk(self) -> bool {
+        matches!(self.of_peers(), Workload::Batches | Workload::Backlog)
+    }
+}
 
 impl Metric {
     fn of(self, response: &Response) -> f64 {
@@ -90,33 +117,41 @@ impl Metric {
             Metric::P99 => p99,
             Metric::P999 => p999,
             Metric::Rate => response.rate(),
+            Metric::Bytes => {
+                response.rate() * Batch::new((0, 0), 1, BODY_BYTES).bytes.len() as f64 / 1e6
+            }
         }
     }
 }
 
 pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     let mut results = Results::new(SUBJECT);
-    let Options { seconds, warmup, backlog, rate, .. } = options;
+    let Options { seconds, bulk_seconds, warmup, backlog, rate, .. } = options;
     results.note(format!(
-        "turns of {seconds} s, JVMs warmed up for {warmup} s, a backlog of {backlog} messages, \
-         end to end at {rate} messages/s"
+        "turns of {seconds} s, ASYNC batches for {bulk_seconds} s, JVMs warmed up for {warmup} s, \
+         a backlog of {backlog} messages, end to end at {rate} messages/s"
     ));
     let (mut peers, iggy) = (options.peers.clone(), options.iggy.as_deref());
     if iggy.is_some() && !peers.contains(&Peer::Iggy) {
         peers.insert(0, Peer::Iggy);
     }
-    let peers: Vec<Installed> =
-        peers.iter().map(|peer| peer.install(iggy)).collect::<Result<_, _>>()?;
-    for is_durable in [true, false] {
-        let phase = Phase { place, options, is_durable };
+    for setup in options.setups.iter().copied() {
+        let mut phase = Phase { place, options, setup, peers: Vec::new() };
+        if phase.rows().is_empty() {
+            continue;
+        }
+        if phase.rows().iter().any(|(.., metric)| *metric != Metric::Bytes) {
+            let peers = peers.iter().filter(|peer| peer.has(setup));
+            phase.peers = peers.map(|peer| peer.install(iggy)).collect::<Result<_, _>>()?;
+        }
         let mut sides = Vec::new();
-        for peer in [None].into_iter().chain(peers.iter().map(Some)) {
-            let mut side = Side::start(place, peer, is_durable)?;
-            side.execute(TOPIC, Request::Create)?;
-            phase.warm_up(&mut side)?;
-            let checked = phase.check_durability(&mut side)?;
-            eprintln!("{checked}");
-            results.note(checked);
+        for at in 0..=phase.peers.len() {
+            let mut side = phase.start(at, &phase.workloads())?;
+            if setup != Setup::Replicated {
+                let checked = phase.check_durability(&mut side)?;
+                eprintln!("{checked}");
+                results.note(checked);
+            }
             sides.push(side);
         }
         let samples = phase.measure(&mut sides)?;
@@ -125,11 +160,12 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     Ok(results)
 }
 
-/// The durable half of a run, or the other one.
+/// The part of a run with one setup.
 struct Phase<'a> {
     place: &'a Place,
     options: &'a Options,
-    is_durable: bool,
+    setup: Setup,
+    peers: Vec<Installed>,
 }
 
 /// All rounds of a phase.
@@ -149,28 +185,45 @@ impl Samples {
 
 impl Phase<'_> {
     fn name(&self) -> &'static str {
-        if self.is_durable { "durable" } else { "not durable" }
+        match self.setup {
+            Setup::Durable => "durable",
+            Setup::Async => "ASYNC",
+            Setup::Replicated => "three replicas",
+        }
     }
 
-    /// A backlog reads the same however it was flushed, and a durable one takes long to write.
+    /// The selected rows of the scoreboard that have this setup.
+    fn rows(&self) -> Vec<(&'static str, Workload, Metric)> {
+        let numbers = &self.options.rows;
+        let selected = ROWS.into_iter().filter_map(|(what, workload, metric)| {
+            let what = format!("{}, {what}", self.name());
+            let entry = ENTRIES.iter().find(|entry| entry.what == what)?;
+            let is_selected = numbers.is_empty() || numbers.contains(&entry.number);
+            is_selected.then_some((entry.what, workload, metric))
+        });
+        selected.collect()
+    }
+
     fn workloads(&self) -> Vec<Workload> {
-        let mut all =
-            vec![Workload::Lone, Workload::Callers, Workload::Batches, Workload::EndToEnd];
-        all.extend((!self.is_durable).then_some(Workload::Backlog));
+        let mut all = Vec::from_iter(self.rows().into_iter().map(|(_, it, _)| it.of_peers()));
+        all.dedup();
         all
     }
 
-    /// Runs every workload at least once.
-    fn warm_up(&self, side: &mut Side) -> anyhow::Result<()> {
+    /// Starts a side, and warms it up with each of these workloads at least once.
+    fn start(&self, at: usize, workloads: &[Workload]) -> anyhow::Result<Side> {
+        let peer = at.checked_sub(1).map(|at| &self.peers[at]);
+        let mut side = Side::start(self.place, peer, self.setup)?;
+        side.execute(TOPIC, Request::Create)?;
         let seconds = if side.peer.is_some_and(Peer::is_java) { self.options.warmup } else { 0 };
         let (begun, mut pass) = (Instant::now(), 0);
         while pass == 0 || begun.elapsed().as_secs() < seconds {
-            for workload in self.workloads() {
-                self.turn(side, workload, &format!("warmup-{pass}"), WARMUP_DIVISOR)?;
+            for workload in workloads {
+                self.turn(&mut side, *workload, &format!("warmup-{pass}"), WARMUP_DIVISOR)?;
             }
             pass += 1;
         }
-        Ok(())
+        Ok(side)
     }
 
     /// Returns a line for the notes.
@@ -184,20 +237,37 @@ impl Phase<'_> {
         let before = counter.read()?;
         let messages = side.execute(TOPIC, send(1, 1, UNLIMITED, CHECKED_MESSAGES))?.messages;
         let flushes = counter.read()? - before;
-        durability::check(self.is_durable, messages, flushes).with_context(|| who.clone())?;
+        durability::check(self.setup == Setup::Durable, messages, flushes)
+            .with_context(|| who.clone())?;
         Ok(format!("{who}: {flushes} flushes of the disk for {messages} lone messages"))
     }
 
     fn measure(&self, sides: &mut [Side]) -> anyhow::Result<Samples> {
         let count = sides.len();
         let mut samples = Samples { turns: vec![Vec::new(); count], raw_disk: Vec::new() };
-        for round in 0..usize::from(self.options.rounds) {
-            eprintln!("{}: round {} of {}", self.name(), round + 1, self.options.rounds);
-            for workload in self.workloads() {
+        let has_raw_disk = self.rows().iter().any(|(.., metric)| *metric == Metric::Bytes);
+        for workload in self.workloads() {
+            for round in 0..usize::from(self.options.rounds) {
+                eprintln!(
+                    "{}, {workload:?}: round {} of {}",
+                    self.name(),
+                    round + 1,
+                    self.options.rounds
+                );
                 for at in (0..count).map(|turn| (turn + round) % count) {
-                    let response = self.turn(&mut sides[at], workload, &round.to_string(), 1)?;
-                    samples.turns[at].push((workload, response));
-                    if at == 0 && workload == Workload::Batches && !self.is_durable {
+                    let has_group = at == 0 && workload == Workload::Backlog;
+                    for workload in
+                        [workload].into_iter().chain(has_group.then_some(Workload::GroupBacklog))
+                    {
+                        let response =
+                            self.turn(&mut sides[at], workload, &round.to_string(), 1)?;
+                        samples.turns[at].push((workload, response));
+                    }
+                    // All turns together would fill the disk. A JVM would need its warm-up again.
+                    if workload.is_bulk() && !sides[at].peer.is_some_and(Peer::is_java) {
+                        sides[at] = self.start(at, &[workload])?;
+                    }
+                    if at == 0 && workload == Workload::Batches && has_raw_disk {
                         samples.raw_disk.push(raw_disk(self.place)? / 1e6);
                     }
                 }
@@ -206,7 +276,7 @@ impl Phase<'_> {
         Ok(samples)
     }
 
-    /// Runs a workload, shortened by `divisor`. A consumer gets a new topic, named after `round`.
+    /// Runs a workload, shortened by `divisor`. Consumers and batches get a new topic, named after `round`.
     fn turn(
         &self,
         side: &mut Side,
@@ -214,57 +284,58 @@ impl Phase<'_> {
         round: &str,
         divisor: u64,
     ) -> anyhow::Result<Response> {
-        let Options { seconds, backlog, rate, .. } = *self.options;
+        let Options { seconds, bulk_seconds, backlog, rate, .. } = *self.options;
         let (millis, fresh) = (seconds * 1000 / divisor, format!("{workload:?}-{round}"));
         let (topic, request) = match workload {
             // p99.9 needs thousands of messages.
             Workload::Lone => (TOPIC, send(1, 1, 2 * millis, UNLIMITED)),
             Workload::Callers => (TOPIC, send(CALLERS, 1, millis, UNLIMITED)),
-            Workload::Batches => (TOPIC, send(BATCHES_IN_FLIGHT, BATCH, millis, UNLIMITED)),
+            Workload::Batches => {
+                side.execute(&fresh, Request::Create)?;
+                let whole = bulk_seconds * if self.setup == Setup::Durable { 500 } else { 1000 };
+                let millis = if divisor == 1 { whole } else { millis };
+                (&*fresh, send(BATCHES_IN_FLIGHT, BATCH, millis, UNLIMITED))
+            }
             Workload::EndToEnd => {
                 side.execute(&fresh, Request::Create)?;
                 (&*fresh, Request::EndToEnd { rate, messages: rate * millis / 1000 })
             }
-            Workload::Backlog => {
+            Workload::Backlog | Workload::GroupBacklog => {
                 side.execute(&fresh, Request::Create)?;
+                if workload == Workload::GroupBacklog {
+                    side.execute(&fresh, Request::Subscribe)?;
+                }
                 let fill = send(BATCHES_IN_FLIGHT, BATCH, UNLIMITED, backlog / divisor);
                 (&*fresh, Request::Read(side.execute(&fresh, fill)?.messages))
             }
         };
         self.place.settle()?;
-        side.execute(topic, request)
+        let response = side.execute(topic, request)?;
+        if workload.is_bulk() && side.peer == Some(Peer::Kafka) {
+            side.delete(topic)?;
+        }
+        Ok(response)
     }
 
     fn report(&self, sides: &[Side], samples: &Samples, results: &mut Results) {
-        let workloads = self.workloads();
-        for (what, workload, metric) in ROWS.into_iter().filter(|row| workloads.contains(&row.1)) {
-            let what = format!("{}, {what}", self.name());
+        for (what, workload, metric) in self.rows() {
+            let ours = samples.of(0, workload, metric);
+            results.note(rounds(what, &ours));
+            if metric == Metric::Bytes {
+                results.paired(
+                    what,
+                    "MB/s",
+                    (&ours, &samples.raw_disk),
+                    "the raw disk",
+                    Goal::Shown,
+                );
+                continue;
+            }
             let unit = if metric == Metric::Rate { THROUGHPUT } else { LATENCY };
-            let mut medians = Vec::new();
-            for (at, side) in sides.iter().enumerate() {
-                let figures = samples.of(at, workload, metric);
-                results.note(rounds(&format!("{what}, {}", side.name), &figures));
-                medians.push(median(&figures));
+            for (at, side) in sides.iter().enumerate().skip(1) {
+                let theirs = samples.of(at, workload.of_peers(), metric);
+                results.paired(what, unit, (&ours, &theirs), &side.name, Goal::Shown);
             }
-            for (side, theirs) in sides.iter().zip(&medians).skip(1) {
-                let is_lowest = medians[1..].iter().all(|any| theirs <= any);
-                let goal = match (workload, metric, side.peer, self.is_durable) {
-                    (Workload::Lone, Metric::P999, ..) if is_lowest => Goal::AtMost(1.0),
-                    (Workload::Lone, Metric::P50, Some(Peer::Nats), false) => Goal::AtMost(1.0),
-                    (Workload::Batches, _, Some(Peer::Iggy), true) => Goal::AtLeast(4.0),
-                    (Workload::Batches, _, Some(Peer::Iggy), false) => Goal::AtLeast(1.5),
-                    (Workload::Backlog, _, Some(Peer::Iggy), _) => Goal::AtLeast(1.25),
-                    _ => Goal::Shown,
-                };
-                results.ratio(&what, unit, (medians[0], *theirs), &side.name, goal);
-            }
-        }
-        if !self.is_durable {
-            let rate = median(&samples.of(0, Workload::Batches, Metric::Rate));
-            let both = (rate * BODY_BYTES as f64 / 1e6, median(&samples.raw_disk));
-            let what = "not durable, bodies of 8 × batches of 100";
-            results.ratio(what, "MB/s", both, "the raw disk", Goal::AtLeast(RAW_SHARE));
-            results.note(rounds("the raw disk, MB/s", &samples.raw_disk));
         }
     }
 }

@@ -119,21 +119,16 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     for (mode, (name, ..)) in MODES.into_iter().enumerate() {
         let figures = (median(&bare[mode]), median(&floor[mode]));
         let what = format!("{name}, bare client");
-        results.ratio(what, "GB/s", figures, "a bare server", Goal::Shown);
+        results.ratio(what, "GB/s", figures, "a bare server", Goal::AtLeast(0.8));
         results.note(rounds(&format!("{name}, bare server, GB/s"), &floor[mode]));
     }
-    for (side, figures, goal) in
-        [("bare client", &bare, Goal::AtLeast(0.6)), ("client crate", &client, Goal::Shown)]
-    {
+    for (side, figures) in [("bare client", &bare), ("client crate", &client)] {
         for (mode, (name, ..)) in MODES.into_iter().enumerate() {
             let what = format!("{name}, {side}");
-            let goal = if mode == 0 { goal } else { Goal::Shown };
             let medians = (median(&figures[mode]), median(&streams));
-            results.ratio(&what, "GB/s", medians, "one stream", goal);
+            results.ratio(&what, "GB/s", medians, "one stream", Goal::Shown);
             results.note(rounds(&format!("{what}, GB/s"), &figures[mode]));
         }
-        let medians = (median(&figures[1]), median(&figures[0]));
-        results.ratio(format!("SYNC, {side}"), "GB/s", medians, "ASYNC", Goal::AtLeast(0.9));
     }
     results.note(rounds("one stream, GB/s", &streams));
     Ok(results)

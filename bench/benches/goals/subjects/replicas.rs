@@ -5,7 +5,7 @@ use crate::rig::bed::Bed;
 use crate::rig::place::Place;
 use crate::rig::requests::Batch;
 use crate::rig::traffic::fill_queues;
-use ringmq_bench::goals::{Goal, Results, median};
+use ringmq_bench::goals::{Goal, Results};
 use ringmq_schema::produce::Flush;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -35,11 +35,11 @@ pub struct Options {
     slave_dir: Option<PathBuf>,
 }
 
-const SUBJECTS: [(&str, &str, Goal); 4] = [
-    ("one durable message in flight, p50", "us", Goal::Shown),
-    ("one durable message in flight, p99.9", "us", Goal::Shown),
-    ("batches, SYNC", "MB/s", Goal::AtLeast(0.7)),
-    ("CPU of all brokers, batches", "us/message", Goal::Shown),
+const SUBJECTS: [(&str, &str); 4] = [
+    ("one durable message in flight, p50", "us"),
+    ("one durable message in flight, p99.9", "us"),
+    ("batches, SYNC", "MB/s"),
+    ("CPU of all brokers, batches", "us/message"),
 ];
 
 pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
@@ -68,8 +68,8 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         }
     }
     let [set, single] = &all;
-    for ((what, unit, goal), (set, single)) in SUBJECTS.into_iter().zip(set.iter().zip(single)) {
-        results.ratio(what, unit, (median(set), median(single)), "a single broker", goal);
+    for ((what, unit), (set, single)) in SUBJECTS.into_iter().zip(set.iter().zip(single)) {
+        results.paired(what, unit, (set, single), "a single broker", Goal::Shown);
     }
     Ok(results)
 }

@@ -92,18 +92,18 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         }
     }
     for (way, [ours, theirs]) in WAYS.iter().zip(&all) {
-        let cpu_share = match way.order {
-            ("push", ..) => 0.5,
-            (_, _, 1, "written") => 0.333,
-            _ => 0.2,
+        let cpu_goal = match way.order {
+            ("push", ..) => Goal::AtMost(0.5),
+            // The scoreboard has their targets.
+            ("sync", _, _, "written") => Goal::Shown,
+            _ => Goal::AtMost(0.2),
         };
-        let goals = [("messages/s", Goal::AtLeast(1.0)), ("us/message", Goal::AtMost(cpu_share))];
+        let goals = [("messages/s", Goal::AtLeast(1.0)), ("us/message", cpu_goal)];
         for (at, (unit, goal)) in goals.into_iter().enumerate() {
             let what = if at == 0 { way.what.to_owned() } else { format!("CPU, {}", way.what) };
-            let both = (median(&ours[at]), median(&theirs[at]));
             results.note(rounds(&what, &ours[at]));
             results.note(rounds(&format!("{what}, RocketMQ"), &theirs[at]));
-            results.ratio(what, unit, both, "RocketMQ", goal);
+            results.paired(what, unit, (&ours[at], &theirs[at]), "RocketMQ", goal);
         }
     }
     let what = "CPU of the gateway, batches";

@@ -99,8 +99,8 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
     server.finish()?;
     let what = format!("{} connections x {} in flight", options.connections, options.in_flight);
     for (rates, with, goal) in [
-        (&echoed, "an echo", Goal::AtLeast(0.5)),
-        (&floor, "a bare server", Goal::Shown),
+        (&echoed, "an echo", Goal::Shown),
+        (&floor, "a bare server", Goal::AtLeast(0.8)),
         (&taken, "the raw disk", Goal::Shown),
     ] {
         let figures = (median(&stored), median(rates));

@@ -91,7 +91,7 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         least_in.push(rate(least_filling));
         least_out.push(rate(least_reading));
     }
-    results.figure("in, ASYNC", "M messages/s", median(&went_in), Goal::AtLeast(6.0));
+    results.figure("in, ASYNC", "M messages/s", median(&went_in), Goal::Shown);
     results.figure("out", "M messages/s", median(&came_out), Goal::AtLeast(8.0));
     let figures = (median(&went_in), median(&least_in));
     results.ratio("in, ASYNC", "M messages/s", figures, "a bare server", Goal::Shown);

@@ -77,15 +77,13 @@ pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
         floor.push(bytes / seconds[1] / 1e9);
         client.push(runtime.block_on(by_client(&bed, records, options))? / 1e9);
     }
-    for (side, figures, goal) in
-        [("bare client", &bare, Goal::AtLeast(0.8)), ("client crate", &client, Goal::Shown)]
-    {
+    for (side, figures) in [("bare client", &bare), ("client crate", &client)] {
         let medians = (median(figures), median(&streams));
-        results.ratio(side, "GB/s", medians, "one stream", goal);
+        results.ratio(side, "GB/s", medians, "one stream", Goal::Shown);
         results.note(rounds(&format!("{side}, GB/s"), figures));
     }
     let figures = (median(&bare), median(&floor));
-    results.ratio("bare client", "GB/s", figures, "a bare sender", Goal::Shown);
+    results.ratio("bare client", "GB/s", figures, "a bare sender", Goal::AtLeast(0.8));
     drop(sides);
     sender.finish()?;
     results.note(rounds("bare sender, GB/s", &floor));

@@ -1,11 +1,10 @@
 //! How fast one client consumes stored messages: pop against push, with the same messages.
 
 use crate::rig::bed::{Bed, closed_loop, runtime};
-use crate::rig::consumer::{Consumer, Mode, receive_all};
+use crate::rig::consumer::{Consumer, Mode, receive_all, subscribe};
 use crate::rig::place::Place;
-use ringmq::ConsumeFrom;
 use ringmq_bench::args::FlushMode;
-use ringmq_bench::goals::{Goal, Results, median, rounds};
+use ringmq_bench::goals::{Goal, Results};
 use ringmq_load::check::Checker;
 use ringmq_load::run::Run;
 use ringmq_load::sending::Sending;
@@ -40,11 +39,12 @@ async fn measure(place: &Place, options: &Options) -> anyhow::Result<Results> {
     let mut results = Results::new("throughput");
     let bed = Bed::start(place, &[])?;
     let load = closed_loop(16, 100, options.body, FlushMode::Async);
-    let (mut pushed, mut popped, mut ratios) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut pushed, mut popped) = (Vec::new(), Vec::new());
     for _ in 0..options.rounds {
         let session = Session::open(&bed.target(options.queues)?, true).await?;
         let producers = session.producers(&load).await?;
         let before = session.queues().await?;
+        subscribe(session.client(0), session.topic(), session.topic()).await?;
         let count = options.thousands * 1000;
         let run = Arc::new(Run::start(0, |id| Checker::new(id, None)));
         let mut sending =
@@ -60,17 +60,14 @@ async fn measure(place: &Place, options: &Options) -> anyhow::Result<Results> {
                 checker
             }));
             let begun = Instant::now();
-            let consumer = Consumer::start(mode, &session, &again, ConsumeFrom::First, 0).await?;
+            let consumer = Consumer::start(mode, &session, &again).await?;
             receive_all(&again).await?;
             rates.push(count as f64 / begun.elapsed().as_secs_f64());
             consumer.close().await?;
         }
-        ratios.push(popped[popped.len() - 1] / pushed[pushed.len() - 1]);
         drop(producers);
         session.close().await?;
     }
-    let figures = (median(&popped), median(&pushed));
-    results.ratio("pop", "messages/s", figures, "push", Goal::AtLeast(0.8));
-    results.note(rounds("ratio", &ratios));
+    results.paired("pop", "messages/s", (&popped, &pushed), "push", Goal::Shown);
     Ok(results)
 }

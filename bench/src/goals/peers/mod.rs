@@ -3,7 +3,6 @@
 #[cfg(target_os = "linux")]
 pub mod durability;
 pub mod protocol;
-pub mod summary;
 
 /// The name of the subject.
 pub const SUBJECT: &str = "peers";

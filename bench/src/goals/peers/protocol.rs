@@ -14,6 +14,10 @@ pub const CALLERS: u64 = 64;
 pub enum Request {
     /// Creates it.
     Create,
+    /// Deletes it. Only Kafka is asked.
+    Delete,
+    /// Creates the consumer group that will read it. Only RingMQ is asked.
+    Subscribe,
     /// Asks the broker for the number of its messages.
     Stored,
     /// Sends in a closed loop until either limit. Latencies are those of a single caller only.
@@ -44,6 +48,8 @@ impl Request {
     pub fn line(self, topic: &str) -> String {
         match self {
             Request::Create => format!("create {topic}"),
+            Request::Delete => format!("delete {topic}"),
+            Request::Subscribe => format!("subscribe {topic}"),
             Request::Stored => format!("stored {topic}"),
             Request::Send { callers, batch, millis, messages_max } => {
                 format!("send {topic} {callers} {batch} {millis} {messages_max}")
@@ -60,6 +66,8 @@ impl Request {
         let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
         let request = match (verb, &numbers[..]) {
             ("create", []) => Request::Create,
+            ("delete", []) => Request::Delete,
+            ("subscribe", []) => Request::Subscribe,
             ("stored", []) => Request::Stored,
             ("send", &[callers, batch, millis, messages_max]) => {
                 Request::Send { callers, batch, millis, messages_max }
@@ -134,7 +142,15 @@ mod tests {
 
     #[test]
     fn requests_are_parsed_as_they_are_written() {
-        for line in ["create t", "stored t", "send t 1 2 3 4", "read t 1", "e2e t 1 2"] {
+        for line in [
+            "create t",
+            "delete t",
+            "subscribe t",
+            "stored t",
+            "send t 1 2 3 4",
+            "read t 1",
+            "e2e t 1 2",
+        ] {
             let (topic, request) = Request::parse(line).unwrap();
             assert_eq!(request.line(topic), line);
             assert_eq!(Request::parse(&format!("{line} 9")), None);

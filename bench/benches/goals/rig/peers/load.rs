@@ -1,7 +1,7 @@
 //! The load of `bench/peers` for a client in Rust: RingMQ's, and Iggy's in `bench/peers/iggy`.
 
 use super::protocol::{CALLERS, Request, Response, body};
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::{Buf as _, Bytes};
 use futures_util::future::{FutureExt as _, try_join, try_join_all};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -47,6 +47,7 @@ pub async fn execute(topic: impl Topic, request: Request) -> Result<Response> {
     let load = Load { topic, body: body().into() };
     match request {
         Request::Create => load.topic.create().await.map(|()| Response::default()),
+        Request::Delete | Request::Subscribe => bail!("{request:?} is not for this broker"),
         Request::Stored => Ok(Response::new(load.topic.stored().await?, 0, Vec::new())),
         Request::Send { callers, batch, millis, messages_max } => {
             load.send(callers, batch, Duration::from_millis(millis), messages_max).await

@@ -1,8 +1,9 @@
 //! RingMQ with default settings, and the client crate.
 
-use super::Driver;
 use super::load::{self, Consumer, QUEUES, TIMEOUT, Topic};
 use super::protocol::{Request, Response};
+use super::{Driver, Setup};
+use crate::rig::consumer::subscribe;
 use crate::rig::server::{self, Server};
 use anyhow::ensure;
 use bytes::Bytes;
@@ -12,37 +13,68 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 
-/// The client, the broker and the name server.
+/// The client, the brokers and the name server.
 pub struct Native {
     producer: Producer,
     client: Client,
     runtime: Runtime,
-    _servers: [Server; 2],
+    _servers: Vec<Server>,
 }
 
 impl Native {
-    pub fn start(home: &Path, is_durable: bool) -> anyhow::Result<Native> {
+    pub fn start(home: &Path, setup: Setup) -> anyhow::Result<Native> {
         let namesrv = server::namesrv()?;
         let address = namesrv.address("listen")?;
-        let mut options = server::Options::new(&home.join("data"));
-        (options.namesrv, options.has_one_shard) = (Some(address), false);
-        options.flags.extend((!is_durable).then(|| "--flush=async".to_owned()));
-        let broker = options.start()?;
+        let mut servers: Vec<Server> = Vec::new();
+        for id in 0..setup.replicas() {
+            let mut options = server::Options::new(&home.join(format!("data-{id}")));
+            options.namesrv = Some(address);
+            options.has_one_shard = false;
+            options.flags = match (setup, servers.first()) {
+                (Setup::Durable, _) => Vec::new(),
+                (Setup::Async, _) => vec!["--flush=async".to_owned()],
+                (Setup::Replicated, None) => {
+                    ["--role=sync_master", "--reject-under-replicated=true"]
+                        .map(str::to_owned)
+                        .into()
+                }
+                (Setup::Replicated, Some(master)) => vec![
+                    "--role=slave".to_owned(),
+                    format!("--broker-id={id}"),
+                    format!("--master={}", master.address("listen")?),
+                ],
+            };
+            servers.push(options.start()?);
+        }
         let runtime = load::runtime()?;
         let (producer, client) = runtime.block_on(async {
             let (client, begun) = (Client::connect(&address.to_string()).await?, Instant::now());
-            while client.admin().brokers().await?.iter().all(|broker| broker.shards == 0) {
-                ensure!(begun.elapsed() < TIMEOUT, "the broker has not registered");
+            loop {
+                let brokers = client.admin().brokers().await?;
+                let shards =
+                    brokers.iter().map(|broker| f64::from(broker.shards)).fold(0.0, f64::max);
+                let in_sync = servers[0].metric("ringmq_in_sync_replicas")?;
+                if shards > 0.0 && in_sync >= shards * servers.len() as f64 {
+                    break;
+                }
+                ensure!(begun.elapsed() < TIMEOUT, "the brokers are not registered and in sync");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             Ok((client.producer("peers").build().await?, client))
         })?;
-        Ok(Native { producer, client, runtime, _servers: [broker, namesrv] })
+        // Slaves end first, so that they do not report the loss of their master.
+        servers.reverse();
+        servers.push(namesrv);
+        Ok(Native { producer, client, runtime, _servers: servers })
     }
 }
 
 impl Driver for Native {
     fn execute(&mut self, topic: &str, request: Request) -> anyhow::Result<Response> {
+        if request == Request::Subscribe {
+            self.runtime.block_on(subscribe(&self.client, topic, topic))?;
+            return Ok(Response::default());
+        }
         let (client, producer) = (self.client.clone(), self.producer.clone());
         let topic = NativeTopic { client, producer, name: topic.into() };
         self.runtime.block_on(load::execute(topic, request))

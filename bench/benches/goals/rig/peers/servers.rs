@@ -1,11 +1,13 @@
 //! Where each peer comes from, and the settings of its servers. All listen on loopback only.
 
+use super::Setup;
 use super::generator::Generator;
 use crate::rig::java::{java, peer};
 use crate::rig::process::{Owned, free_address};
 use crate::rig::rocketmq::{self, ROCKETMQ};
 use anyhow::{Context as _, ensure};
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -40,6 +42,10 @@ impl Peer {
         matches!(self, Peer::Kafka | Peer::Rocketmq)
     }
 
+    pub fn has(self, setup: Setup) -> bool {
+        setup != Setup::Replicated || matches!(self, Peer::Kafka | Peer::Nats)
+    }
+
     /// Finds or downloads the server, and builds the generator. `iggy` has Iggy's binaries.
     pub fn install(self, iggy: Option<&Path>) -> anyhow::Result<Installed> {
         let mut server = PathBuf::new();
@@ -59,10 +65,11 @@ impl Peer {
 
 impl Installed {
     /// Starts servers and generator, with all their files in `home`.
-    pub(super) fn start(&self, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
+    pub(super) fn start(&self, home: &Path, setup: Setup) -> anyhow::Result<Generator> {
+        let is_durable = setup == Setup::Durable;
         let started = match self.peer {
-            Peer::Kafka => start_kafka(&self.program, home, is_durable),
-            Peer::Nats => start_nats(&self.program, home, is_durable),
+            Peer::Kafka => start_kafka(&self.program, home, setup),
+            Peer::Nats => start_nats(&self.program, home, setup),
             Peer::Rocketmq => start_rocketmq(&self.program, home, is_durable),
             Peer::Iggy => start_iggy(&self.server, &self.program, home, is_durable),
         };
@@ -127,40 +134,76 @@ fn start_iggy(
     Generator::start(generator.args(arguments).env("GLIBC_TUNABLES", tunables), vec![server])
 }
 
-fn start_kafka(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
-    let (address, controller) = (free_address()?, free_address()?);
-    let flush = if is_durable { "log.flush.interval.messages=1" } else { "" };
-    // With -1, the kernel sizes the socket buffers, as it does for the other brokers.
-    let settings = format!(
-        "process.roles=broker,controller\nnode.id=1\ncontroller.quorum.voters=1@{controller}\n\
-         listeners=PLAINTEXT://{address},CONTROLLER://{controller}\n\
-         controller.listener.names=CONTROLLER\nlog.dirs=data\nauto.create.topics.enable=false\n\
-         socket.send.buffer.bytes=-1\nsocket.receive.buffer.bytes=-1\n{flush}\n"
-    );
-    fs::write(home.join("settings"), settings)?;
-    let mut format = java(program, home, "256m", "kafka.tools.StorageTool");
-    format.args(["format", "-t", KAFKA_CLUSTER, "-c", "settings"]);
-    let output = format.stderr(Stdio::piped()).output().context("starting java")?;
-    ensure!(output.status.success(), "formatting: {}", String::from_utf8_lossy(&output.stderr));
-    let mut server = java(program, home, "2g", "kafka.Kafka");
-    let mut server = Owned(server.arg("settings").stdout(Stdio::null()).spawn()?);
-    server.wait_for_port(address)?;
-    let mut generator = java(program, home, "1g", "KafkaDriver");
-    Generator::start(generator.arg(address.to_string()), vec![server])
+fn free_addresses(count: usize) -> anyhow::Result<Vec<SocketAddr>> {
+    (0..count).map(|_| free_address()).collect()
 }
 
-fn start_nats(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {
-    let address = free_address()?;
+/// The first node is also the controller.
+fn start_kafka(program: &str, home: &Path, setup: Setup) -> anyhow::Result<Generator> {
+    let addresses = free_addresses(setup.replicas())?;
+    let controller = free_address()?;
+    let durability = match setup {
+        Setup::Durable => "log.flush.interval.messages=1",
+        Setup::Async => "",
+        Setup::Replicated => "min.insync.replicas=2",
+    };
+    let mut servers = Vec::new();
+    for (id, address) in addresses.iter().enumerate() {
+        let (roles, listener) = match id {
+            0 => ("broker,controller", format!(",CONTROLLER://{controller}")),
+            _ => ("broker", String::new()),
+        };
+        // With -1, the kernel sizes the socket buffers, as it does for the other brokers.
+        let settings = format!(
+            "process.roles={roles}\nnode.id={id}\ncontroller.quorum.voters=0@{controller}\n\
+             listeners=PLAINTEXT://{address}{listener}\ncontroller.listener.names=CONTROLLER\n\
+             log.dirs=data-{id}\nauto.create.topics.enable=false\n\
+             log.segment.delete.delay.ms=500\nlog.initial.task.delay.ms=500\n\
+             socket.send.buffer.bytes=-1\nsocket.receive.buffer.bytes=-1\n\
+             replica.socket.receive.buffer.bytes=-1\n{durability}\n"
+        );
+        let file = format!("settings-{id}");
+        fs::write(home.join(&file), settings)?;
+        let mut format = java(program, home, "256m", "kafka.tools.StorageTool");
+        format.args(["format", "-t", KAFKA_CLUSTER, "-c", &file]);
+        let output = format.stderr(Stdio::piped()).output().context("starting java")?;
+        ensure!(output.status.success(), "formatting: {}", String::from_utf8_lossy(&output.stderr));
+        let mut server = java(program, home, "2g", "kafka.Kafka");
+        let mut server = Owned(server.arg(file).stdout(Stdio::null()).spawn()?);
+        server.wait_for_port(*address)?;
+        servers.push(server);
+    }
+    let arguments = [addresses[0].to_string(), servers.len().to_string()];
+    Generator::start(java(program, home, "1g", "KafkaDriver").args(arguments), servers)
+}
+
+/// Servers are named after their ports, so that the generator finds the leader of a stream.
+fn start_nats(program: &str, home: &Path, setup: Setup) -> anyhow::Result<Generator> {
+    let addresses = free_addresses(setup.replicas())?;
+    let routes = free_addresses(setup.replicas())?;
+    let urls: Vec<String> = routes.iter().map(|route| format!("nats://{route}")).collect();
+    let is_durable = setup == Setup::Durable;
     let flush = if is_durable { "sync_interval: always" } else { "" };
-    let settings = format!(
-        "listen: \"{address}\"\nlog_file: \"log\"\njetstream {{\nstore_dir: \"data\"\n{flush}\n}}\n"
-    );
-    fs::write(home.join("settings"), settings)?;
-    let mut server = Command::new("nats-server");
-    let mut server = Owned(server.args(["-c", "settings"]).current_dir(home).spawn()?);
-    server.wait_for_port(address)?;
-    let arguments = [address.to_string(), is_durable.to_string()];
-    Generator::start(Command::new(program).args(arguments), vec![server])
+    let mut servers = Vec::new();
+    for (address, route) in addresses.iter().zip(routes) {
+        let name = address.port();
+        let mut settings = format!(
+            "server_name: \"{name}\"\nlisten: \"{address}\"\nlog_file: \"log-{name}\"\n\
+             jetstream {{\nstore_dir: \"data-{name}\"\n{flush}\n}}\n"
+        );
+        if setup == Setup::Replicated {
+            settings +=
+                &format!("cluster {{\nname: peers\nlisten: \"{route}\"\nroutes: {urls:?}\n}}\n");
+        }
+        let file = format!("settings-{name}");
+        fs::write(home.join(&file), settings)?;
+        let mut server = Command::new("nats-server");
+        let mut server = Owned(server.args(["-c", &file]).current_dir(home).spawn()?);
+        server.wait_for_port(*address)?;
+        servers.push(server);
+    }
+    let arguments = [addresses[0].to_string(), is_durable.to_string(), servers.len().to_string()];
+    Generator::start(Command::new(program).args(arguments), servers)
 }
 
 fn start_rocketmq(program: &str, home: &Path, is_durable: bool) -> anyhow::Result<Generator> {

@@ -5,8 +5,8 @@ use std::path::Path;
 use super::Finding;
 use super::host::{Disk, Host, Mount};
 
-/// More read-ahead slows writes and gains nothing. Measured beside a consumer that catches up
-/// (`goals beside`): an append takes 0.7 ms with 128 KiB, 1.2 ms with this value and 4.6 ms with
+/// More read-ahead slows writes and gains nothing. Measured beside a consumer that catches up:
+/// an append takes 0.7 ms with 128 KiB, 1.2 ms with this value and 4.6 ms with
 /// 8 MiB, and the consumer gets no more than with this value.
 const READ_AHEAD_KIB_MAX: u64 = 1024;
 

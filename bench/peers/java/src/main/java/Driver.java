@@ -7,6 +7,10 @@ interface Driver {
     /** Returns when the topic accepts messages. */
     void create(String topic) throws Exception;
 
+    default void delete(String topic) throws Exception {
+        throw new UnsupportedOperationException("delete " + topic);
+    }
+
     /** How many threads keep this many sends in flight. */
     int threads(int inFlight);
 

@@ -73,6 +73,10 @@ final class Generator {
                 driver.create(topic);
                 yield new Done(0, 0);
             }
+            case "delete" -> {
+                driver.delete(topic);
+                yield new Done(0, 0);
+            }
             case "stored" -> new Done(driver.stored(topic), 0);
             case "send" -> send(topic, numbers[0], numbers[1], numbers[2], numbers[3]);
             case "read" -> read(topic, numbers[0]);

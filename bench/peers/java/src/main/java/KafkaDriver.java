@@ -15,14 +15,16 @@ import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 import org.apache.kafka.common.serialization.ByteArraySerializer;
 
-/** Kafka's Java client. The argument is the address of the broker. */
+/** Kafka's Java client. The arguments are the address of a broker, and the number of replicas. */
 public final class KafkaDriver implements Driver {
     private final Admin admin;
     private final KafkaProducer<byte[], byte[]> producer;
     private final KafkaConsumer<byte[], byte[]> offsets;
     private final String address;
+    private final short replicas;
 
-    private KafkaDriver(String address) {
+    private KafkaDriver(String address, short replicas) {
+        this.replicas = replicas;
         this.address = address;
         admin = Admin.create(Map.of("bootstrap.servers", address));
         // The defaults delay a lone message by 5 ms, and flush a durable log for every 16 KiB.
@@ -39,15 +41,20 @@ public final class KafkaDriver implements Driver {
     }
 
     public static void main(String[] arguments) {
-        new Generator(new KafkaDriver(arguments[0])).serve();
+        new Generator(new KafkaDriver(arguments[0], Short.parseShort(arguments[1]))).serve();
     }
 
     @Override
     public void create(String topic) throws Exception {
-        admin.createTopics(List.of(new NewTopic(topic, QUEUES, (short) 1))).all().get();
+        admin.createTopics(List.of(new NewTopic(topic, QUEUES, replicas))).all().get();
         // This waits until each partition has a leader.
         stored(topic);
         producer.partitionsFor(topic);
+    }
+
+    @Override
+    public void delete(String topic) throws Exception {
+        admin.deleteTopics(List.of(topic)).all().get();
     }
 
     @Override

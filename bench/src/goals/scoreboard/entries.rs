@@ -1,0 +1,102 @@
+//! The rows of the scoreboard: their targets, and the runs of the benchmark that measure them.
+
+use crate::goals::Goal::{self, AtLeast, AtMost};
+use crate::goals::peers::SUBJECT as PEERS;
+
+/// One row.
+#[derive(Debug)]
+pub struct Entry {
+    /// Selects it. Rows that are measured together may share one.
+    pub number: u8,
+    /// Its name on the page and in the chart.
+    pub title: &'static str,
+    /// The subject of the benchmark, and its options.
+    pub run: &'static [&'static str],
+    /// Its name in the results of that subject.
+    pub what: &'static str,
+    /// A lower bound is for speed, an upper one for cost.
+    pub target: Goal,
+}
+
+const DURABLE: &[&str] = &[PEERS, "--setups=durable"];
+const ASYNC: &[&str] = &[PEERS, "--setups=async"];
+const REPLICATED: &[&str] = &[PEERS, "--setups=replicated"];
+const CPU: &[&str] = &["cpu"];
+const ROCKETMQ: &[&str] = &["rocketmq", "--rounds=5"];
+const REPLICAS: &[&str] = &["replicas"];
+const CATCH_UP: &[&str] = &["catch-up", "--queues=1"];
+const THROUGHPUT: &[&str] = &["throughput", "--rounds=5"];
+const ACCESS: &[&str] = &["access", "--rounds=5"];
+const CONNECTIONS: &[&str] = &["connections", "--rounds=7"];
+
+const fn entry(
+    number: u8,
+    run: &'static [&'static str],
+    title: &'static str,
+    target: Goal,
+) -> Entry {
+    Entry { number, title, run, what: title, target }
+}
+
+/// In the order of the page. The rows of a run are adjacent.
+pub static ENTRIES: [Entry; 24] = [
+    entry(1, DURABLE, "durable, one in flight, p50", AtLeast(1.8)),
+    entry(2, DURABLE, "durable, one in flight, p99.9", AtLeast(0.85)),
+    entry(3, DURABLE, "durable, 64 callers", AtLeast(8.0)),
+    entry(4, DURABLE, "durable, 8 × batches of 100", AtLeast(2.9)),
+    entry(5, DURABLE, "durable, end to end, p50", AtLeast(1.2)),
+    entry(6, DURABLE, "durable, end to end, p99", AtLeast(2.0)),
+    entry(7, ASYNC, "ASYNC, one in flight, p50", AtLeast(1.3)),
+    entry(8, ASYNC, "ASYNC, one in flight, p99.9", AtLeast(1.2)),
+    entry(9, ASYNC, "ASYNC, 64 callers", AtLeast(1.6)),
+    entry(10, ASYNC, "ASYNC, 8 × batches of 100", AtLeast(1.0)),
+    entry(11, ASYNC, "ASYNC, end to end, p50", AtLeast(0.53)),
+    entry(12, ASYNC, "ASYNC, end to end, p99", AtLeast(0.28)),
+    entry(13, ASYNC, "ASYNC, backlog of an existing group", AtLeast(1.7)),
+    entry(13, ASYNC, "ASYNC, backlog of a new group", AtLeast(1.25)),
+    entry(14, ASYNC, "ASYNC, bytes of records written", AtLeast(0.75)),
+    Entry {
+        what: "SYNC, in and out once",
+        ..entry(15, CPU, "broker CPU per SYNC message", AtMost(1.2))
+    },
+    Entry {
+        what: "CPU, 32 threads",
+        ..entry(16, ROCKETMQ, "CPU with RocketMQ's client, 32 threads", AtMost(0.2))
+    },
+    Entry {
+        what: "CPU, one message in flight",
+        ..entry(17, ROCKETMQ, "CPU with RocketMQ's client, one in flight", AtMost(0.3))
+    },
+    Entry {
+        what: "one durable message in flight, p50",
+        ..entry(18, REPLICAS, "sync_master, one in flight, p50", AtMost(2.0))
+    },
+    Entry {
+        what: "client crate, 1 queue",
+        ..entry(19, CATCH_UP, "reading from disk, Rust client", AtLeast(0.75))
+    },
+    Entry { what: "pop", ..entry(20, THROUGHPUT, "consuming by pop", AtLeast(0.65)) },
+    Entry {
+        what: "messages read, with TLS",
+        ..entry(21, ACCESS, "consuming with TLS", AtLeast(0.6))
+    },
+    Entry {
+        what: "p99 at 10000 messages/s, 1000 connections",
+        ..entry(22, CONNECTIONS, "p99 of 1 000 connections", AtMost(1.5))
+    },
+    entry(23, REPLICATED, "three replicas, 64 callers", AtLeast(1.0)),
+];
+
+impl Entry {
+    /// Whether an argument of `reproduce` selects it.
+    pub fn is_named(&self, name: &str) -> bool {
+        name == super::NAME
+            || name == PEERS && self.is_of_peers()
+            || name.parse() == Ok(self.number)
+    }
+
+    /// Whether the subject `peers` measures it.
+    pub fn is_of_peers(&self) -> bool {
+        self.run[0] == PEERS
+    }
+}
