@@ -5,10 +5,10 @@ use crate::connection::{Refusal, RefusalArgs};
 use crate::error::Status;
 use crate::frame::{self, FLAG_ANSWER, FrameHeader};
 use crate::limits;
-use crate::message::{Message, MessageArgs, Property, PropertyArgs};
+use crate::message_table::MessageTableWriter;
 use crate::opcode::Opcode;
 use crate::record::{self, Kind, RecordHeader};
-use flatbuffers::{FlatBufferBuilder, ForwardsUOffset, WIPOffset};
+use flatbuffers::{FlatBufferBuilder, WIPOffset};
 use zerocopy::IntoBytes;
 
 /// Appends whole frames to a buffer.
@@ -249,15 +249,10 @@ pub enum MessageError {
     },
 }
 
-/// Largest alignment of a field in a table: that of numbers with 64 bits.
-const LARGEST_ALIGNMENT: usize = 8;
-
 /// Appends message records to a buffer.
 #[derive(Default)]
 pub struct RecordBuilder {
-    fbb: FlatBufferBuilder<'static>,
-    keys: Vec<WIPOffset<&'static str>>,
-    properties: Vec<WIPOffset<Property<'static>>>,
+    table: MessageTableWriter,
 }
 
 impl RecordBuilder {
@@ -306,8 +301,7 @@ impl RecordBuilder {
         Ok(bytes)
     }
 
-    /// Appends the table of a message. The body is copied once, from the user's memory to `out`.
-    /// The builder gets a few bytes in its place, which align everything else as the body would.
+    /// Appends the table of a message.
     fn payload(&mut self, out: &mut Vec<u8>, spec: &MessageSpec<'_>) {
         if spec.has_only_body() {
             out.reserve(spec.body.len() + record::BEFORE_ONLY_BODY.len() + record::ALIGNMENT);
@@ -318,59 +312,7 @@ impl RecordBuilder {
             out.extend_from_slice(&[0; 4][spec.body.len() % 4..]);
             return;
         }
-        let fbb = &mut self.fbb;
-        fbb.reset();
-        let instead = &[0; LARGEST_ALIGNMENT][..spec.body.len() % LARGEST_ALIGNMENT];
-        // A byte string is a vector with a zero after it. The one that is built first lies at the
-        // end of the table.
-        let body = Some(WIPOffset::new(fbb.create_byte_string(instead).value()));
-        let body_vector_bytes = fbb.unfinished_data().len();
-        let tag = spec.tag.map(|tag| fbb.create_string(tag));
-        let group = spec.group.map(|group| fbb.create_string(group));
-        let born_host = spec.born_host.map(|host| fbb.create_string(host));
-        let origin_topic = spec.origin.map(|origin| fbb.create_string(origin.topic));
-        let last_error = spec.last_error.map(|error| fbb.create_string(error));
-        let producer_group = spec.half_of.map(|group| fbb.create_string(group));
-        let reply_to = spec.reply.map(|reply| fbb.create_string(reply.inbox));
-        let correlation = spec.reply.map(|reply| fbb.create_string(reply.correlation));
-        self.keys.clear();
-        for key in spec.keys {
-            self.keys.push(fbb.create_string(key));
-        }
-        self.properties.clear();
-        for (key, value) in spec.properties {
-            let key = Some(fbb.create_string(key));
-            let value = Some(fbb.create_string(value));
-            self.properties.push(Property::create(fbb, &PropertyArgs { key, value }));
-        }
-        let keys: Option<WIPOffset<flatbuffers::Vector<'_, ForwardsUOffset<&str>>>> =
-            (!self.keys.is_empty()).then(|| fbb.create_vector(&self.keys));
-        let properties = (!self.properties.is_empty()).then(|| fbb.create_vector(&self.properties));
-        let args = MessageArgs {
-            body,
-            tag,
-            keys,
-            properties,
-            group,
-            flag: spec.flag,
-            born_host,
-            origin_topic,
-            origin_queue: spec.origin.map_or(0, |origin| origin.queue),
-            origin_offset: spec.origin.map_or(0, |origin| origin.offset),
-            last_error,
-            producer_group,
-            reply_to,
-            correlation,
-        };
-        let root = Message::create(fbb, &args);
-        fbb.finish_minimal(root);
-        let table = fbb.finished_data();
-        let (before, vector) = table.split_at(table.len() - body_vector_bytes);
-        out.reserve(table.len() + spec.body.len() + record::ALIGNMENT);
-        out.extend_from_slice(before);
-        out.extend_from_slice(&(spec.body.len() as u32).to_le_bytes());
-        out.extend_from_slice(spec.body);
-        out.extend_from_slice(&vector[size_of::<u32>() + instead.len()..]);
+        self.table.append(out, spec);
     }
 }
 
@@ -449,6 +391,7 @@ pub fn check(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::message::{Message, MessageArgs};
 
     #[test]
     fn messages_round_trip() {

@@ -30,6 +30,7 @@ pub mod frame;
 pub mod latest;
 pub mod layout;
 pub mod limits;
+mod message_table;
 pub mod move_terms;
 pub mod named;
 pub mod names;

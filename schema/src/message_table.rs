@@ -1,0 +1,274 @@
+//! Writes the table of a message, without the bookkeeping that a builder for any table needs.
+//!
+//! Invariant: the bytes are those that `FlatBufferBuilder` writes.
+//!
+//! A flatbuffer is written backwards, so an *offset* here is a distance from its end.
+
+use crate::build::MessageSpec;
+use crate::message::Message;
+use crate::record;
+
+/// Size of lengths and offsets, and the alignment of all but 64-bit numbers.
+const WORD: usize = 4;
+/// Size and alignment of a 64-bit number.
+const LONG: usize = 8;
+/// Its own length, that of a `Property`, and where key and value are in that.
+const PROPERTY_VTABLE: [u8; 8] = [8, 0, 12, 0, 4, 0, 8, 0];
+/// Entries of the vtable of a message with all fields: two lengths, and one for each field.
+const VTABLE_ENTRIES_MAX: usize = Message::VT_PRODUCER_GROUP as usize / 2 + 1;
+/// Upper bounds of what a key, a property and the rest of a message take beside their texts.
+const KEY_OVERHEAD_BYTES: usize = 12;
+const PROPERTY_OVERHEAD_BYTES: usize = 32;
+const MESSAGE_OVERHEAD_BYTES: usize = 256;
+
+/// Keeps its memory from one message to the next.
+#[derive(Default)]
+pub(crate) struct MessageTableWriter {
+    buffer: Vec<u8>,
+    /// The offsets of the keys, and then of the properties.
+    elements: Vec<usize>,
+}
+
+impl MessageTableWriter {
+    /// Appends the table. The body is copied once, from the user's memory to `out`: the buffer gets
+    /// a few bytes in its place, which align everything else as the body would.
+    pub(crate) fn append(&mut self, out: &mut Vec<u8>, spec: &MessageSpec<'_>) {
+        let texts = texts(spec);
+        let property_bytes =
+            |(key, value): &(&str, &str)| key.len() + value.len() + PROPERTY_OVERHEAD_BYTES;
+        let bytes_max = MESSAGE_OVERHEAD_BYTES
+            + texts.iter().map(|(_, text)| text.map_or(0, str::len)).sum::<usize>()
+            + spec.keys.iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum::<usize>()
+            + spec.properties.iter().map(property_bytes).sum::<usize>();
+        self.buffer.clear();
+        self.buffer.resize(bytes_max, 0);
+        let mut writer = BackwardWriter { zeros: &mut self.buffer, used: 0 };
+
+        let placeholder = &[0; LONG][..spec.body.len() % LONG];
+        let body = writer.string(placeholder);
+        let mut targets = [0; VTABLE_ENTRIES_MAX];
+        targets[entry(Message::VT_BODY)] = body;
+        for (field, text) in texts {
+            if let Some(text) = text {
+                targets[entry(field)] = writer.string(text.as_bytes());
+            }
+        }
+        self.elements.clear();
+        self.elements.extend(spec.keys.iter().map(|key| writer.string(key.as_bytes())));
+        let mut vtable = None;
+        for (key, value) in spec.properties {
+            self.elements.push(writer.property(key, value, &mut vtable));
+        }
+        let (keys, properties) = self.elements.split_at(spec.keys.len());
+        targets[entry(Message::VT_KEYS)] = writer.vector(keys);
+        targets[entry(Message::VT_PROPERTIES)] = writer.vector(properties);
+        let used = writer.root(spec, &targets);
+
+        let (before, vector) = self.buffer[bytes_max - used..].split_at(used - body);
+        out.reserve(used + spec.body.len() + record::ALIGNMENT);
+        out.extend_from_slice(before);
+        out.extend_from_slice(&(spec.body.len() as u32).to_le_bytes());
+        out.extend_from_slice(spec.body);
+        out.extend_from_slice(&vector[WORD + placeholder.len()..]);
+    }
+}
+
+/// The fields that are single strings, in the order in which they are written.
+fn texts<'a>(spec: &MessageSpec<'a>) -> [(u16, Option<&'a str>); 8] {
+    [
+        (Message::VT_TAG, spec.tag),
+        (Message::VT_GROUP, spec.group),
+        (Message::VT_BORN_HOST, spec.born_host),
+        (Message::VT_ORIGIN_TOPIC, spec.origin.map(|origin| origin.topic)),
+        (Message::VT_LAST_ERROR, spec.last_error),
+        (Message::VT_PRODUCER_GROUP, spec.half_of),
+        (Message::VT_REPLY_TO, spec.reply.map(|reply| reply.inbox)),
+        (Message::VT_CORRELATION, spec.reply.map(|reply| reply.correlation)),
+    ]
+}
+
+/// The index of a field in its vtable.
+fn entry(field: u16) -> usize {
+    usize::from(field / 2)
+}
+
+/// Fills a buffer from its end. Each method returns the offset of what it wrote.
+struct BackwardWriter<'a> {
+    zeros: &'a mut [u8],
+    used: usize,
+}
+
+impl BackwardWriter<'_> {
+    #[inline]
+    fn put(&mut self, bytes: &[u8]) -> usize {
+        let end = self.zeros.len() - self.used;
+        self.zeros[end - bytes.len()..end].copy_from_slice(bytes);
+        self.used += bytes.len();
+        self.used
+    }
+
+    /// Pads, so that the next `bytes` begin at a multiple of `alignment`.
+    #[inline]
+    fn align(&mut self, bytes: usize, alignment: usize) {
+        self.used += (self.used + bytes).wrapping_neg() & (alignment - 1);
+    }
+
+    #[inline]
+    fn word(&mut self, word: usize) -> usize {
+        self.put(&(word as u32).to_le_bytes())
+    }
+
+    #[inline]
+    fn reference(&mut self, target: usize) -> usize {
+        self.word(self.used + WORD - target)
+    }
+
+    fn string(&mut self, text: &[u8]) -> usize {
+        // A zero follows it.
+        self.used += 1;
+        self.align(text.len(), WORD);
+        self.put(text);
+        self.word(text.len())
+    }
+
+    /// An empty vector is left out, and has the offset 0.
+    fn vector(&mut self, elements: &[usize]) -> usize {
+        for element in elements.iter().rev() {
+            self.reference(*element);
+        }
+        if elements.is_empty() { 0 } else { self.word(elements.len()) }
+    }
+
+    /// All properties share the `vtable` of the first.
+    fn property(&mut self, key: &str, value: &str, vtable: &mut Option<usize>) -> usize {
+        let key = self.string(key.as_bytes());
+        let value = self.string(value.as_bytes());
+        self.reference(value);
+        self.reference(key);
+        if let Some(vtable) = *vtable {
+            return self.word(vtable.wrapping_sub(self.used + WORD));
+        }
+        let table = self.word(PROPERTY_VTABLE.len());
+        *vtable = Some(self.put(&PROPERTY_VTABLE));
+        table
+    }
+
+    /// Ends the buffer with the message. `targets` has the offsets of its strings and vectors.
+    fn root(&mut self, spec: &MessageSpec<'_>, targets: &[usize; VTABLE_ENTRIES_MAX]) -> usize {
+        let end = self.used;
+        let mut fields = [0; VTABLE_ENTRIES_MAX];
+        let mut alignment = WORD;
+        if let Some(origin) = spec.origin.filter(|origin| origin.offset != 0) {
+            alignment = LONG;
+            self.align(LONG, LONG);
+            fields[entry(Message::VT_ORIGIN_OFFSET)] = self.put(&origin.offset.to_le_bytes());
+        }
+        let mut numbers = [0; VTABLE_ENTRIES_MAX];
+        numbers[entry(Message::VT_FLAG)] = spec.flag as u32;
+        numbers[entry(Message::VT_ORIGIN_QUEUE)] = spec.origin.map_or(0, |origin| origin.queue);
+        let first = entry(Message::VT_BODY);
+        for index in (first..VTABLE_ENTRIES_MAX).rev() {
+            if targets[index] != 0 {
+                fields[index] = self.reference(targets[index]);
+            } else if numbers[index] != 0 {
+                fields[index] = self.put(&numbers[index].to_le_bytes());
+            }
+        }
+        let entries = fields.iter().rposition(|field| *field != 0).unwrap_or(first) + 1;
+        let table = self.word(2 * entries);
+        for field in fields[first..entries].iter().rev() {
+            let within = if *field == 0 { 0 } else { table - field };
+            self.put(&(within as u16).to_le_bytes());
+        }
+        self.put(&((table - end) as u16).to_le_bytes());
+        self.put(&(2 * entries as u16).to_le_bytes());
+        self.align(WORD, alignment);
+        self.reference(table)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::build::{Origin, ReplyTo};
+    use crate::message::{MessageArgs, Property, PropertyArgs};
+    use crate::placement::mix;
+    use flatbuffers::{FlatBufferBuilder, WIPOffset};
+
+    /// It names every field, so a new one does not compile until it is written.
+    fn by_the_library(spec: &MessageSpec<'_>) -> Vec<u8> {
+        let fbb = &mut FlatBufferBuilder::new();
+        let body = Some(WIPOffset::new(fbb.create_byte_string(spec.body).value()));
+        let tag = spec.tag.map(|tag| fbb.create_string(tag));
+        let group = spec.group.map(|group| fbb.create_string(group));
+        let born_host = spec.born_host.map(|host| fbb.create_string(host));
+        let origin_topic = spec.origin.map(|origin| fbb.create_string(origin.topic));
+        let last_error = spec.last_error.map(|error| fbb.create_string(error));
+        let producer_group = spec.half_of.map(|group| fbb.create_string(group));
+        let reply_to = spec.reply.map(|reply| fbb.create_string(reply.inbox));
+        let correlation = spec.reply.map(|reply| fbb.create_string(reply.correlation));
+        let keys: Vec<_> = spec.keys.iter().map(|key| fbb.create_string(key)).collect();
+        let mut properties = Vec::new();
+        for (key, value) in spec.properties {
+            let key = Some(fbb.create_string(key));
+            let value = Some(fbb.create_string(value));
+            properties.push(Property::create(fbb, &PropertyArgs { key, value }));
+        }
+        let args = MessageArgs {
+            body,
+            tag,
+            keys: (!keys.is_empty()).then(|| fbb.create_vector(&keys)),
+            properties: (!properties.is_empty()).then(|| fbb.create_vector(&properties)),
+            group,
+            flag: spec.flag,
+            born_host,
+            origin_topic,
+            origin_queue: spec.origin.map_or(0, |origin| origin.queue),
+            origin_offset: spec.origin.map_or(0, |origin| origin.offset),
+            last_error,
+            producer_group,
+            reply_to,
+            correlation,
+        };
+        let root = Message::create(fbb, &args);
+        fbb.finish_minimal(root);
+        fbb.finished_data().to_vec()
+    }
+
+    #[test]
+    fn any_table_has_the_bytes_that_the_library_writes() {
+        let drawn = std::cell::Cell::new(0);
+        let below = |end: u64| mix(drawn.replace(drawn.get() + 1)) % end;
+        let mut writer = MessageTableWriter::default();
+        for round in 0..50_000 {
+            // Lengths that are multiples of four need the most padding.
+            let step = if round % 2 == 0 { 1 } else { WORD };
+            let text = || {
+                let letters = &"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOP"[below(9) as usize..];
+                &letters[..step * below(9) as usize]
+            };
+            let maybe = || (below(2) == 0).then(text);
+            let count = || below(if round % 100 < 2 { 1_025 } else { 4 });
+            let keys: Vec<_> = (0..count()).map(|_| text()).collect();
+            let properties: Vec<_> = (0..count()).map(|_| (text(), text())).collect();
+            let origin = |topic| Origin { topic, queue: below(3) as u32, offset: below(3) << 31 };
+            let spec = MessageSpec {
+                body: text().as_bytes(),
+                tag: maybe(),
+                keys: &keys,
+                properties: &properties,
+                group: maybe(),
+                flag: below(3) as i32 - 1,
+                born_host: maybe(),
+                origin: maybe().map(origin),
+                last_error: maybe(),
+                half_of: maybe(),
+                reply: maybe().map(|inbox| ReplyTo { inbox, correlation: text() }),
+                ..MessageSpec::default()
+            };
+            let mut written = Vec::new();
+            writer.append(&mut written, &spec);
+            assert_eq!(written, by_the_library(&spec), "{spec:?}");
+        }
+    }
+}
