@@ -11,7 +11,7 @@ use ringmq_schema::limits::BODY_BYTES_MAX;
 use ringmq_schema::record::{FLAG_COMPRESSION_LZ4, FLAG_COMPRESSION_ZSTD};
 
 /// Shorter bodies are not worth the time. RocketMQ calls this limit `compressMsgBodyOverHowmuch`.
-const BYTES_MIN: usize = 4 << 10;
+pub(crate) const BYTES_MIN: usize = 4 << 10;
 
 /// How a producer compresses message bodies of 4 KiB and more, if they shrink by at least an eighth.
 /// Consumers receive them decompressed.

@@ -28,6 +28,7 @@ pub(crate) use secured::Connector;
 pub(crate) use silence::PingInterval;
 
 use crate::clock::ServerClock;
+use crate::counter_map::CounterMap;
 use crate::deadline;
 use crate::error::{Error, ErrorKind, Result};
 use acting::Numbers;
@@ -41,7 +42,7 @@ use ringmq_schema::frame::{
 };
 use ringmq_schema::opcode::Opcode;
 use secured::Secured;
-use std::collections::{HashMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
@@ -204,7 +205,7 @@ struct State {
     out_written: u64,
     /// See [`Socket::limit_unsent`].
     limits_unsent: bool,
-    waiters: HashMap<u64, Waiter>,
+    waiters: CounterMap<Waiter>,
     correlation: u64,
     /// The watcher looks soon by itself whether an answer is late.
     is_watched: bool,

@@ -127,6 +127,7 @@ mod compression;
 mod connect;
 mod connection;
 mod consumer;
+mod counter_map;
 mod deadline;
 mod drop_guard;
 mod error;

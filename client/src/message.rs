@@ -135,7 +135,7 @@ impl Message {
         let text = id.into();
         self.properties.retain(|(key, _)| key != ID_PROPERTY);
         let id = MessageId::of(&text);
-        if text.len() != uuid::fmt::Hyphenated::LENGTH || id.to_string() != text {
+        if !id.is_written_as(&text) {
             self.properties.push((ID_PROPERTY.to_owned(), text));
         }
         self.id = Some(id);

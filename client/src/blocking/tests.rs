@@ -34,7 +34,8 @@ fn it_has_every_method_of_the_async_api() {
         .iter()
         .map(read)
         .flat_map(|text| {
-            let waiting = methods(&text, "pub async fn ");
+            // Free functions are not methods, and only gateways get any.
+            let waiting = methods(&text.replace("\npub async fn ", "\n"), "pub async fn ");
             // Settings of builders.
             let settings = text.split("\nimpl ").filter(|part| {
                 let name = part.split([' ', '<']).next().unwrap();

@@ -9,12 +9,14 @@ use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, HEADER_BYTES};
 use ringmq_schema::limits;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep};
 
 /// After this time without anything to read, free buffers are returned to the system.
 const KEEP_BUFFERS: Duration = Duration::from_secs(1);
@@ -32,33 +34,36 @@ impl Socket {
         mut incoming: OwnedReadHalf,
         pushes: Option<mpsc::Sender<Answer>>,
     ) {
-        let mut closed = self.closed.subscribe();
+        // Both stay registered: postponing a timer takes no lock, and wakes no thread.
+        let mut closed = pin!(self.wait_closed());
+        let mut silence = pin!(sleep(SILENCE_MAX));
         let mut buffers = Buffers::new();
         let error = loop {
             let limit = if buffers.has_earlier() { KEEP_BUFFERS } else { SILENCE_MAX };
+            silence.as_mut().reset(Instant::now() + limit);
             let mut room = buffers.room();
             tokio::select! {
                 biased;
                 // After a short read, tokio knows that nothing is left, and saves a system call.
-                read = tokio::time::timeout(limit, self.read(&mut incoming, &mut room)) => match read {
-                    Ok(Ok(0)) => {
+                read = self.read(&mut incoming, &mut room) => match read {
+                    Ok(0) => {
                         let text = "the server closed the connection";
                         break Error::new(ErrorKind::Unknown, "read", text).on(&*self.address);
                     }
-                    Ok(Ok(_)) => {
+                    Ok(_) => {
                         self.heard.fetch_add(1, Ordering::Relaxed);
                     }
-                    Ok(Err(error)) => break broken_by(&self.address, error),
-                    Err(_) if buffers.has_earlier() => {
+                    Err(error) => break broken_by(&self.address, error),
+                },
+                () = &mut silence => {
+                    if buffers.has_earlier() {
                         buffers.release();
                         continue;
                     }
-                    Err(_) => {
-                        let text = format!("nothing arrived for {SILENCE_MAX:?}");
-                        break Error::new(ErrorKind::Unknown, "read", text).on(&*self.address);
-                    }
-                },
-                _ = closed.wait_for(|closed| *closed) => return,
+                    let text = format!("nothing arrived for {SILENCE_MAX:?}");
+                    break Error::new(ErrorKind::Unknown, "read", text).on(&*self.address);
+                }
+                () = &mut closed => return,
             }
             match self.hand_out(buffers.unread(), pushes.as_ref()) {
                 Ok(None) => {}

@@ -6,6 +6,7 @@ use crate::admin::ChangedUsers;
 use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
 use crate::fence::Fence;
+use crate::types::ID_PROPERTY;
 use crate::{
     Admin, Client, Message, MessageId, Producer, ProducerBuilder, Pulled, Queue, Received, Record,
     Result, SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,
@@ -15,6 +16,19 @@ use ringmq_schema::opcode::Opcode;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Producers try to compress a body of this length or more.
+pub const COMPRESSED_BYTES_MIN: usize = crate::compression::BYTES_MIN;
+
+/// Does to the properties of a record what [`Message::id`] does, and returns the id.
+pub fn set_id<'a>(properties: &mut Vec<(&'a str, &'a str)>, text: &'a str) -> MessageId {
+    let id = MessageId::of(text);
+    properties.retain(|(key, _)| *key != ID_PROPERTY);
+    if !id.is_written_as(text) {
+        properties.push((ID_PROPERTY, text));
+    }
+    id
+}
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.
 pub fn lenient(message: Message) -> Message {

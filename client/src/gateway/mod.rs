@@ -30,7 +30,13 @@ pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return, has_moves};
 #[doc(hidden)]
 pub use crate::fence::Fence;
 #[doc(hidden)]
+pub use crate::producer::forward::{
+    BuiltRecords, flush_forwarded, forward, send_batch_in_turn, send_in_turn, try_result,
+};
+#[doc(hidden)]
 pub use crate::request::slot::{ReplySlot, send_reply};
+#[doc(hidden)]
+pub use internal::{COMPRESSED_BYTES_MIN, set_id};
 #[doc(hidden)]
 pub use internal::{
     acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms, drain,

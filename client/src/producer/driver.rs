@@ -88,9 +88,9 @@ impl Engine {
         state.yield_at = now + TIME_SLICE;
         self.discount_stall(state, now);
         let mut corked = Vec::new();
-        let mut errands = Errands::default();
         self.catch_up(state);
-        self.flush_gathered(state, now, &mut corked, &mut errands);
+        let next = self.flush_gathered(state, now, &mut corked);
+        let mut errands = Errands { next, ..Errands::default() };
         let mut is_busy = state.batches != state.batches_swept;
         if now >= *sweep_at {
             self.sweep(state, now);
@@ -129,20 +129,38 @@ impl Engine {
         }
     }
 
-    /// Sends open batches that have lingered long enough.
+    /// Does the driver's sending in the calling task.
+    pub(super) fn flush_from_caller(self: &Arc<Self>) {
+        let mut state = self.lock();
+        if state.to_flush.is_empty() {
+            return;
+        }
+        let mut corked = Vec::new();
+        if self.flush_gathered(&mut state, Instant::now(), &mut corked).is_some() {
+            self.work.notify_one();
+        }
+        self.leave(state);
+        for connection in corked {
+            connection.uncork();
+        }
+    }
+
+    /// Sends open batches that have lingered long enough. Returns when the next one has.
     fn flush_gathered(
         self: &Arc<Self>,
         state: &mut State,
         now: Instant,
         corked: &mut Vec<Arc<Connection>>,
-        errands: &mut Errands,
-    ) {
-        for lane in std::mem::take(&mut state.to_flush) {
+    ) -> Option<Instant> {
+        let mut next: Option<Instant> = None;
+        let listed = state.to_flush.len();
+        for index in 0..listed {
+            let lane = state.to_flush[index];
             state.lanes[lane].listed = false;
             let Some(since) = state.lanes[lane].gathers_since() else { continue };
             let due = since + self.settings.linger;
             if due > now && state.closed.is_none() && state.linger_ended < Some(since) {
-                errands.next = Some(errands.next.map_or(due, |next| next.min(due)));
+                next = Some(next.map_or(due, |next| next.min(due)));
                 state.list(lane);
                 continue;
             }
@@ -150,9 +168,11 @@ impl Engine {
             // again.
             if state.lanes[lane].has_room(now) {
                 state.lanes[lane].seal();
-                self.dispatch(state, lane, now, Some(corked));
+                self.dispatch(state, lane, now, (listed > 1).then_some(&mut *corked));
             }
         }
+        state.to_flush.drain(..listed);
+        next
     }
 
     /// Sends the batches of lanes whose pause is over.

@@ -115,24 +115,26 @@ impl Engine {
         if state.ended.is_empty() {
             return;
         }
-        let ended = std::mem::take(&mut state.ended);
+        let mut ended = std::mem::take(&mut state.ended);
         let is_closing = state.closed.is_some();
         drop(state);
-        let mut batches = Vec::with_capacity(ended.len());
-        for (batch, result) in ended {
+        for (batch, result) in &ended {
             self.window.give_back(batch.room);
             self.stalled.give_back(batch.stalled_room);
             if let Some(trace) = &self.trace {
-                self.report(trace, &batch, &result);
+                self.report(trace, batch, result);
             }
-            self.count_failures(&batch, &result, is_closing);
-            batch.outcome.resolve(result);
-            batches.push(batch);
+            self.count_failures(batch, result, is_closing);
+            batch.outcome.resolve(result.clone());
         }
         let mut state = self.lock();
-        for batch in batches {
+        for (batch, _) in ended.drain(..) {
             self.settle(&mut state.ledger, batch.sequence);
             state.recycle(batch, self.settings.batch_bytes);
+        }
+        if state.ended.is_empty() {
+            // The next result then allocates nothing.
+            state.ended = ended;
         }
         self.admit(&mut state);
         if state.closed.is_some() {

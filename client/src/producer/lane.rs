@@ -79,6 +79,8 @@ pub(super) struct Batch {
     pub(super) lenient: bool,
     /// The same for `Message::unattended`.
     pub(super) unattended: bool,
+    /// It has forwarded records, whose sender flushes the lanes when it gets the result.
+    pub(super) is_forwarded: bool,
     /// How far the clock for these times is ahead of ours, in ms.
     pub(super) ahead_ms: i64,
     pub(super) opened: Instant,
@@ -121,6 +123,7 @@ impl Batch {
             relative: false,
             lenient: false,
             unattended: false,
+            is_forwarded: false,
             ahead_ms: 0,
             opened,
             deadline,

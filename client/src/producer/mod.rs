@@ -8,6 +8,7 @@ mod deadlines;
 mod driver;
 mod engine;
 mod fences;
+pub(crate) mod forward;
 mod lane;
 mod ledger;
 mod receipt;

@@ -10,6 +10,7 @@ use crate::types::{MessageId, Queue, SendReceipt, SendStatus};
 use ringmq_schema::record::NO_OFFSET;
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::task::{Context, Poll, Waker};
 
@@ -41,6 +42,8 @@ impl Stored {
 /// The result of a batch, once it is known.
 #[derive(Default)]
 pub(super) struct Outcome {
+    /// Whether `state` has the result.
+    is_resolved: AtomicBool,
     state: Mutex<Waiting>,
     /// Where its enqueued messages are counted, if they fail.
     pub(super) failures: OnceLock<Arc<Failures>>,
@@ -81,9 +84,15 @@ impl Outcome {
         let wakers = {
             let mut state = self.state.lock().expect("nothing panics with it locked");
             state.result = Some(result);
+            self.is_resolved.store(true, Ordering::Release);
             std::mem::take(&mut state.wakers)
         };
         wakers.into_iter().flatten().for_each(Waker::wake);
+    }
+
+    #[inline]
+    pub(super) fn is_resolved(&self) -> bool {
+        self.is_resolved.load(Ordering::Acquire)
     }
 
     /// Passes the result of the batch to `read` if it is known. Otherwise notes who waits for this
@@ -143,6 +152,13 @@ impl Delivery {
         let Some(first) = batch.first() else { return Ok(Vec::new()) };
         let receipts = |stored: &Stored| batch.iter().map(|sent| sent.receipt(stored)).collect();
         poll_fn(|context| first.outcome.poll(first.index, context, receipts)).await
+    }
+
+    /// The result, if it is known.
+    pub(super) fn result(&self) -> Option<Result<SendReceipt>> {
+        let state = self.outcome.state.lock().expect("nothing panics with it locked");
+        let stored = state.result.as_ref()?.as_ref().map_err(Error::clone);
+        Some(stored.and_then(|stored| self.receipt(stored)))
     }
 
     fn receipt(&self, stored: &Stored) -> Result<SendReceipt> {

@@ -43,12 +43,15 @@ impl Engine {
         };
         state.lanes[lane].in_flight -= 1;
 
+        let mut needs_driver = true;
         match answer.and_then(|answer| read_stored(&answer, &batch, &queue, Some(shard))) {
             Ok(stored) => {
                 state.faults.answered(queue.host(), now - sent, now);
                 state.admission.acknowledged(batch.room.bytes, now - sent);
                 state.lanes[lane].first_acknowledged.get_or_insert(id);
                 state.lanes[lane].is_failing = false;
+                // A second ready task would wake another thread.
+                needs_driver = !batch.is_forwarded || Arc::strong_count(&batch.outcome) == 1;
                 state.ended.push((batch, Ok(stored)));
             }
             Err(error) => self.failed(state, lane, batch, error, now),
@@ -57,7 +60,7 @@ impl Engine {
         if state.lanes[lane].is_gathering() && !state.lanes[lane].listed {
             state.list(lane);
         }
-        if !state.to_flush.is_empty() {
+        if needs_driver && !state.to_flush.is_empty() {
             self.work.notify_one();
         }
         self.leave(guard);

@@ -9,6 +9,7 @@ use super::select::{self, Fault, Faults, Ids, Target};
 use super::unrouted::Unrouted;
 use crate::client::Client;
 use crate::connection::Connection;
+use crate::counter_map::CounterMap;
 use crate::error::{CloseReason, Error, ErrorKind, Result};
 use crate::message::Message;
 use crate::pool::Key;
@@ -17,7 +18,7 @@ use crate::types::Queue;
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::build::RecordBuilder;
 use ringmq_schema::placement::of_message_group;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
@@ -67,7 +68,7 @@ pub(super) struct State {
     /// At least all lanes that are not idle. The driver looks only at these: a gateway's producer has
     /// lanes for thousands of topics.
     pub(super) watched: Vec<usize>,
-    pub(super) in_flight: HashMap<u64, InFlight>,
+    pub(super) in_flight: CounterMap<InFlight>,
     pub(super) batches: u64,
     pub(super) faults: Faults,
     pub(super) builder: RecordBuilder,
@@ -123,7 +124,7 @@ impl State {
             topics: BTreeMap::new(),
             lanes: Vec::new(),
             watched: Vec::new(),
-            in_flight: HashMap::new(),
+            in_flight: CounterMap::default(),
             batches: 0,
             faults: Faults::new(avoids_slow),
             builder: RecordBuilder::new(),
@@ -235,6 +236,14 @@ impl State {
         let lane = topic.next_lane(lanes, faults, (class, 0), None, now);
         topic.current[class as usize] = lane;
         Ok(lane)
+    }
+
+    /// Returns the lane of the messages that name this queue, if a known route has it.
+    pub(super) fn lane_of_queue(&mut self, topic: &str, broker: &str, id: u32) -> Option<usize> {
+        let topic = self.topics.get_mut(topic)?;
+        let is_named = |target: &Target| target.queue.id == id && *target.queue.broker == *broker;
+        let at = topic.targets.iter().position(is_named)?;
+        Some(topic.lane(&mut self.lanes, at, Class::Ordered))
     }
 
     /// Checks that the messages of a batch belong into one queue, if their priorities decide that.

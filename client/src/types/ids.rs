@@ -24,6 +24,11 @@ impl MessageId {
         let id = read.unwrap_or_else(|_| Uuid::new_v5(&ID_NAMESPACE, id.as_bytes()));
         MessageId(id.into_bytes())
     }
+
+    /// Whether this is its usual form. Any other text is kept in [`ID_PROPERTY`].
+    pub(crate) fn is_written_as(self, text: &str) -> bool {
+        text.len() == uuid::fmt::Hyphenated::LENGTH && self.to_string() == text
+    }
 }
 
 impl fmt::Display for MessageId {

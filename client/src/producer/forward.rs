@@ -1,0 +1,192 @@
+//! Sends of a gateway, which keeps the order of its clients and may build records itself.
+//!
+//! Invariant: forwarded records join the same lane as other messages for their queue, so they share
+//! their order, window, deadlines and retries.
+
+use super::engine::{Mode, estimate};
+use super::lane::{Batch, Slot};
+use super::{Delivery, Producer, check_batch};
+use crate::boxed::BoxFuture;
+use crate::error::{Error, ErrorKind, Result};
+use crate::message::{Flush, Message};
+use crate::telemetry::Sending;
+use crate::types::{MessageId, SendReceipt};
+use ringmq_schema::build::{RecordBuilder, readdress};
+use ringmq_schema::limits::BATCH_BYTES_MAX;
+use std::sync::Arc;
+use std::task::Context;
+use std::time::Instant;
+
+/// Lenient records without a delay, which are stored together or not at all.
+pub struct BuiltRecords<'a> {
+    /// From a `RecordBuilder`, for any topic and queue. It may be exchanged for an empty buffer.
+    pub run: &'a mut Vec<u8>,
+    /// Their number.
+    pub count: u32,
+    /// The same as in each of them.
+    pub flush: Flush,
+    /// Topic of their queue.
+    pub topic: &'a str,
+    /// Broker in the name of their queue.
+    pub broker: &'a str,
+    /// Number of their queue.
+    pub queue: u32,
+}
+
+/// Takes records if that needs no waiting. `None`: nothing was taken.
+///
+/// The delivery is that of the first record, without its id, and wakes the task of `context`. Call
+/// [`flush_forwarded`] before that task next waits, and again when the delivery has its result.
+/// Otherwise the queue's messages wait for the driver's next check of the deadlines.
+pub fn forward(
+    producer: &Producer,
+    records: BuiltRecords<'_>,
+    context: &mut Context<'_>,
+) -> Option<Delivery> {
+    let BuiltRecords { run, count, flush, topic, broker, queue } = records;
+    let engine = &producer.inner.engine;
+    let taken = engine.window.try_take(count as usize, run.len()).ok()?;
+    let now = Instant::now();
+    let mut guard = engine.lock();
+    let state = &mut *guard;
+    engine.catch_up(state);
+    let lane = state.lane_of_queue(topic, broker, queue)?;
+    if state.closed.is_some() || !state.unrouted.is_empty() || state.is_stalled(lane, now) {
+        return None;
+    }
+    let target = state.lanes[lane].target.as_ref()?;
+    let addressed = (target.topic_id, target.queue.number());
+    let fits = state.lanes[lane].open(Slot::Now).as_ref().is_none_or(|open| {
+        open.building.len() + run.len() <= engine.settings.batch_bytes
+            && open.flush == flush
+            && !open.delayed
+            && !open.unattended
+    });
+    if !fits {
+        state.lanes[lane].seal();
+        engine.dispatch(state, lane, now, None);
+    }
+    let open = state.lanes[lane].open(Slot::Now).get_or_insert_with(|| {
+        let buffer = state.spare.pop().unwrap_or_default();
+        Batch::new(buffer, flush, addressed, now, now + engine.settings.timeout)
+    });
+    let delivery = Delivery {
+        message_id: MessageId([0; 16]),
+        outcome: Arc::clone(&open.outcome),
+        index: open.records,
+        at: open.building.len() as u64,
+        due_ms: 0,
+        accept_weaker: engine.settings.accept_weaker,
+        errors_before: None,
+        sending: Sending::default(),
+    };
+    // An open batch has no result, so this only registers the task.
+    let _ = open.outcome.poll(delivery.index, context, |_| Ok(()));
+    readdress(run, open.addressed.0, open.addressed.1);
+    if open.records == 0 {
+        std::mem::swap(&mut open.building, run);
+        open.sequence = state.ledger.add();
+        open.outcome.failures.get_or_init(|| Arc::clone(&engine.failures));
+    } else {
+        open.building.extend_from_slice(run);
+    }
+    open.records += count;
+    open.lenient = true;
+    open.is_forwarded = true;
+    open.room.add(taken.keep());
+    state.list(lane);
+    if std::mem::take(&mut state.rests) {
+        engine.work.notify_one();
+    }
+    engine.leave(guard);
+    Some(delivery)
+}
+
+/// Sends the batches that may leave, with one write for each connection.
+pub fn flush_forwarded(producer: &Producer) {
+    producer.inner.engine.flush_from_caller();
+}
+
+/// The result of a delivery if it has one. Otherwise this costs one load.
+#[inline]
+pub fn try_result(delivery: &Delivery) -> Option<Result<SendReceipt>> {
+    if delivery.outcome.is_resolved() { delivery.result() } else { None }
+}
+
+/// As [`Producer::send`]. Calls `accepted` when later messages for its queue cannot overtake it.
+pub async fn send_in_turn(
+    producer: &Producer,
+    mut message: Message,
+    accepted: impl FnOnce(),
+) -> Result<SendReceipt> {
+    let delivery = producer.take(&mut message, Mode::Awaited).await?;
+    drop(message);
+    accepted();
+    delivery.await
+}
+
+/// The same for [`Producer::send_batch`] to a chosen queue. With `may_split`, records that exceed one
+/// request are sent in parts, each when the one before is stored.
+pub fn send_batch_in_turn<'a>(
+    producer: &'a Producer,
+    mut messages: Vec<Message>,
+    may_split: bool,
+    accepted: &'a (dyn Fn() + Sync),
+) -> BoxFuture<'a, Result<Vec<SendReceipt>>> {
+    Box::pin(async move {
+        let settings = &producer.inner.engine.settings;
+        messages.iter_mut().for_each(|message| settings.compression.apply(message));
+        // No record has twice its estimated size.
+        let may_exceed = 2 * check_batch(&messages)? > BATCH_BYTES_MAX;
+        let total = messages.len();
+        let parts = if may_split && may_exceed { part_lengths(&messages)? } else { vec![total] };
+        let mut receipts = Vec::with_capacity(total);
+        for length in parts.into_iter().filter(|length| *length > 0) {
+            let stored = receipts.len();
+            let failed = |error| partly_stored(error, stored, total);
+            let part = &messages[..length];
+            let bytes = part.iter().map(estimate).sum();
+            let deadline = Instant::now() + settings.timeout;
+            let deliveries = producer.take_batch(part, bytes, deadline).await.map_err(failed)?;
+            messages.drain(..length);
+            if messages.is_empty() {
+                accepted();
+            }
+            receipts.extend(Delivery::all(deliveries).await.map_err(failed)?);
+        }
+        Ok(receipts)
+    })
+}
+
+/// How many messages each request takes. It builds every record, so an invalid message is found before
+/// any is stored.
+fn part_lengths(messages: &[Message]) -> Result<Vec<usize>> {
+    let mut builder = RecordBuilder::new();
+    let mut record = Vec::new();
+    let mut lengths = Vec::new();
+    let mut length = 0;
+    let mut part_bytes = 0;
+    for message in messages {
+        record.clear();
+        let bytes = message
+            .with_spec([0; 16], 0, message.flush, |spec| builder.append(&mut record, 0, 0, spec))
+            .map_err(|error| Error::invalid("send", error).on(message.topic()))?;
+        if part_bytes + bytes > BATCH_BYTES_MAX {
+            lengths.push(std::mem::take(&mut length));
+            part_bytes = 0;
+        }
+        length += 1;
+        part_bytes += bytes;
+    }
+    lengths.push(length);
+    Ok(lengths)
+}
+
+/// Other kinds of errors would promise that nothing is stored.
+fn partly_stored(error: Error, stored: usize, total: usize) -> Error {
+    if stored == 0 {
+        return error;
+    }
+    let text = format!("the first {stored} of {total} messages are stored, and then: {error}");
+    Error::new(ErrorKind::Unknown, "send", text).on(error.target()).because(error)
+}
