@@ -14,14 +14,18 @@ use std::time::Duration;
 
 /// Starts a gateway on free ports.
 pub fn gateway(namesrv: &str, more: &[&str]) -> Process {
+    Process::start("gateway", "ringmq-gateway", &gateway_arguments(namesrv, more))
+}
+
+/// The command line of such a gateway.
+pub fn gateway_arguments(namesrv: &str, more: &[&str]) -> Vec<String> {
     let ports = ["--broker-port=0", "--grpc-port=any", "--mqtt-port=any", "--amqp-port=any"];
     let tls_ports = ["--mqtt-tls-port=any", "--amqp-tls-port=any"];
     let mut own = [&ports[..], &tls_ports, &["--namesrv", namesrv]].concat();
     if !more.iter().any(|flag| flag.starts_with("--listen")) {
         own.push("--listen=127.0.0.1:0");
     }
-    let args: Vec<String> = own.iter().chain(more).map(|arg| (*arg).to_owned()).collect();
-    Process::start("gateway", "ringmq-gateway", &args)
+    own.iter().chain(more).map(|arg| (*arg).to_owned()).collect()
 }
 
 /// What came back.

@@ -66,7 +66,8 @@ pub fn send_body(to: &mut Remoting, key: &Key, topic: &str, body: &[u8]) -> Answ
         ("f", "0"),
         ("g", "0"),
         ("h", "0"),
-        ("i", ""),
+        // As from real clients. Without a unique key, no send takes the fast path.
+        ("i", "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000"),
         ("j", "0"),
         ("k", "false"),
         ("m", "false"),

@@ -56,8 +56,12 @@ pub async fn within<T>(
     limit: Duration,
     done: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
-    let silent = || io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle timeout");
-    timeout(limit, done).await.unwrap_or_else(|_| Err(silent()))
+    timeout(limit, done).await.unwrap_or_else(|_| Err(idle_error()))
+}
+
+/// The error that closes the connection of a silent client.
+pub fn idle_error() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, "the client exceeded the idle timeout")
 }
 
 /// Waits for the first byte of a client, and does the TLS handshake if that begins one. `needs_tls`: the

@@ -18,8 +18,9 @@ use ringmq_gateway_base::accounts::Unavailable;
 use ringmq_gateway_base::socket::Visitor;
 use ringmq_gateway_base::users::Agent;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Who sent a request.
 #[derive(Clone)]
@@ -159,11 +160,19 @@ impl Unknown {
     }
 }
 
+/// By user, with its agent once that is known: looking it up takes a lock of the whole gateway.
+type Seats = BTreeMap<String, (Seat, Option<Arc<Agent>>)>;
+
 /// The senders of one connection.
-#[derive(Debug)]
 pub(crate) struct Senders {
     visitor: Visitor,
-    seats: Mutex<BTreeMap<String, Seat>>,
+    seats: Mutex<Seats>,
+}
+
+impl fmt::Debug for Senders {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Senders").field("visitor", &self.visitor).finish_non_exhaustive()
+    }
 }
 
 impl Senders {
@@ -197,20 +206,30 @@ impl Senders {
             }
             (None, None) => return Err(Unknown::Unsigned),
         };
-        self.seat(base, &user)?;
         let address = self.visitor.address;
-        let agent =
-            base.agents.get(&base.client, (&user.name, address), false, &base.config).await?;
+        if let Some(agent) = self.seat(base, &user)? {
+            return Ok(Sender { agent, user: Some(user), access_key, address });
+        }
+        let agent = base.agents.get(&base.client, (&user.name, address), false, &base.config);
+        let agent = Box::pin(agent).await?;
+        if let Some((_, known)) = self.seats().get_mut(&user.name) {
+            *known = Some(Arc::clone(&agent));
+        }
         Ok(Sender { agent, user: Some(user), access_key, address })
     }
 
-    fn seat(&self, base: &Base, user: &User) -> Result<(), Unknown> {
-        let mut seats = self.seats.lock().expect("nothing panics with it locked");
-        if !seats.contains_key(&user.name) {
-            let seat =
-                base.accounts.usages.seat(&user.name.as_str().into(), user.quotas, "gateway");
-            seats.insert(user.name.clone(), seat.map_err(Unknown::OverQuota)?);
+    /// Counts the connection for a user, once. Returns the user's agent if it is known.
+    fn seat(&self, base: &Base, user: &User) -> Result<Option<Arc<Agent>>, Unknown> {
+        let mut seats = self.seats();
+        if let Some((_, agent)) = seats.get(&user.name) {
+            return Ok(agent.clone());
         }
-        Ok(())
+        let seat = base.accounts.usages.seat(&user.name.as_str().into(), user.quotas, "gateway");
+        seats.insert(user.name.clone(), (seat.map_err(Unknown::OverQuota)?, None));
+        Ok(None)
+    }
+
+    fn seats(&self) -> MutexGuard<'_, Seats> {
+        self.seats.lock().expect("nothing panics with it locked")
     }
 }

@@ -25,6 +25,7 @@ mod remoting;
 mod remoting_faults;
 mod reused_offsets;
 mod revocation;
+mod send_paths;
 mod signatures;
 mod stateless;
 mod teams;

@@ -1,6 +1,6 @@
 //! Headers in RocketMQ's own binary encoding.
 
-use super::fields::{FIELDS_USUAL, Fields, Text};
+use super::fields::Fields;
 use super::frame::{Encoding, Header};
 use bytes::{Buf, BufMut};
 
@@ -23,12 +23,12 @@ pub(super) fn read(mut bytes: &[u8]) -> Result<Header, String> {
     let remark = text(from, remark_bytes as usize)?;
     let fields_bytes = from.try_get_u32().map_err(|_| SHORT)? as usize;
     let mut fields = from.get(..fields_bytes).ok_or(SHORT)?;
-    let mut read = Vec::with_capacity(FIELDS_USUAL);
+    let mut read = Fields::default();
     while !fields.is_empty() {
         let key_bytes = fields.try_get_u16().map_err(|_| SHORT)?;
         let key = text(&mut fields, key_bytes.into())?;
         let value_bytes = fields.try_get_u32().map_err(|_| SHORT)?;
-        read.push((key, text(&mut fields, value_bytes as usize)?));
+        read.push(key, text(&mut fields, value_bytes as usize)?);
     }
     Ok(Header {
         encoding: Encoding::Binary,
@@ -38,19 +38,20 @@ pub(super) fn read(mut bytes: &[u8]) -> Result<Header, String> {
         version: version.into(),
         language: LANGUAGES.get(usize::from(language)).copied().unwrap_or("OTHER").into(),
         remark: (!remark.is_empty()).then(|| remark.into()),
-        fields: Fields(read),
+        fields: read,
     })
 }
 
-fn text(from: &mut &[u8], bytes: usize) -> Result<Text, String> {
-    let text = from.get(..bytes).ok_or(SHORT)?;
-    *from = &from[bytes..];
-    let text =
-        std::str::from_utf8(text).map_err(|_| "a string in the header is not valid UTF-8")?;
-    Ok(text.into())
+fn text<'a>(from: &mut &'a [u8], bytes: usize) -> Result<&'a str, &'static str> {
+    let text = from.split_off(..bytes).ok_or(SHORT)?;
+    std::str::from_utf8(text).map_err(|_| "a string in the header is not valid UTF-8")
 }
 
-pub(super) fn write(header: &Header, out: &mut Vec<u8>) {
+pub(super) fn write<'a>(
+    header: &Header,
+    fields: impl Iterator<Item = (&'a str, &'a str)>,
+    out: &mut Vec<u8>,
+) {
     let language = LANGUAGES.iter().position(|name| header.language == **name).unwrap_or(7);
     // Codes above 32767 do not fit: the upper bits are lost, as in RocketMQ.
     out.put_i16(header.code as i16);
@@ -63,7 +64,7 @@ pub(super) fn write(header: &Header, out: &mut Vec<u8>) {
     out.put_slice(remark.as_bytes());
     let at = out.len();
     out.put_u32(0);
-    for (key, value) in &header.fields.0 {
+    for (key, value) in fields {
         out.put_u16(key.len() as u16);
         out.put_slice(key.as_bytes());
         out.put_u32(value.len() as u32);

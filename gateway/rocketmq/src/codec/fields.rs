@@ -6,33 +6,83 @@ use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::ser::{Serialize, Serializer};
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 /// Most names and values are short, and such a text needs no memory of its own.
 pub(crate) type Text = CompactString;
 
 /// Space for the fields of a send or a pull, so that their list does not grow.
-pub(super) const FIELDS_USUAL: usize = 16;
+pub(super) const FIELDS_USUAL: usize = 20;
+/// The same for their names and values.
+const TEXT_BYTES_USUAL: usize = 256;
 
-/// See the module. Requests have a dozen fields, so a list is as fast as a table.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Fields(pub(crate) Vec<(Text, Text)>);
+/// Names and values in one buffer. Requests have a dozen fields, so a list is as fast as a table.
+#[derive(Clone, Default)]
+pub struct Fields {
+    pub(super) text: String,
+    pub(super) spans: Vec<Span>,
+}
+
+/// Where a field is in the text. The length of a header has 24 bits.
+#[derive(Clone)]
+pub(super) struct Span {
+    /// The names in a send all have one letter, so their lengths do not tell them apart.
+    initial: u8,
+    name: Range<u32>,
+    value: Range<u32>,
+}
+
+impl Span {
+    #[inline]
+    pub(super) fn new(text: &str, name: Range<usize>, value: Range<usize>) -> Span {
+        let narrow = |range: Range<usize>| range.start as u32..range.end as u32;
+        let initial = initial(&text.as_bytes()[name.clone()]);
+        Span { initial, name: narrow(name), value: narrow(value) }
+    }
+}
+
+fn initial(name: &[u8]) -> u8 {
+    name.first().copied().unwrap_or(0)
+}
 
 impl Fields {
     /// Adds a field.
     pub fn with(mut self, name: &str, value: impl ToCompactString) -> Fields {
-        if self.0.is_empty() {
-            self.0.reserve(FIELDS_USUAL);
-        }
-        self.0.push((name.into(), value.to_compact_string()));
+        self.push(name, &value.to_compact_string());
         self
+    }
+
+    pub(crate) fn push(&mut self, name: &str, value: &str) {
+        if self.spans.is_empty() {
+            self.spans.reserve(FIELDS_USUAL);
+            self.text.reserve(TEXT_BYTES_USUAL);
+        }
+        let start = self.text.len();
+        let middle = start + name.len();
+        self.text.push_str(name);
+        self.text.push_str(value);
+        self.spans.push(Span::new(&self.text, start..middle, middle..self.text.len()));
+    }
+
+    fn slice(&self, range: &Range<u32>) -> &str {
+        &self.text[range.start as usize..range.end as usize]
+    }
+
+    /// Names and values, in their order.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.spans.iter().map(|span| (self.slice(&span.name), self.slice(&span.value)))
     }
 
     /// The value of a field.
     pub fn get(&self, name: &str) -> Option<&str> {
-        // The names in a send all have one letter, so their lengths do not tell them apart.
-        let is_it = |known: &str| known.bytes().next() == name.bytes().next() && known == name;
-        self.0.iter().find(|(known, _)| is_it(known)).map(|(_, value)| value.as_str())
+        let initial = initial(name.as_bytes());
+        let is_it = |span: &&Span| {
+            span.initial == initial
+                && span.name.len() == name.len()
+                && (name.len() == 1 || self.slice(&span.name) == name)
+        };
+        self.spans.iter().find(is_it).map(|span| self.slice(&span.value))
     }
 
     /// The value of a field that a request must have.
@@ -63,9 +113,31 @@ fn read<T: FromStr>(name: &str, text: &str) -> Result<T, Refusal> {
     })
 }
 
+impl<T: AsRef<str>> FromIterator<(T, T)> for Fields {
+    fn from_iter<I: IntoIterator<Item = (T, T)>>(pairs: I) -> Fields {
+        let mut fields = Fields::default();
+        pairs.into_iter().for_each(|(name, value)| fields.push(name.as_ref(), value.as_ref()));
+        fields
+    }
+}
+
+impl PartialEq for Fields {
+    fn eq(&self, other: &Fields) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for Fields {}
+
+impl fmt::Debug for Fields {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter()).finish()
+    }
+}
+
 impl Serialize for Fields {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_map(self.0.iter().map(|(name, value)| (name, value)))
+        serializer.collect_map(self.iter())
     }
 }
 
@@ -133,13 +205,13 @@ impl<'de> Deserialize<'de> for Fields {
             }
 
             fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Fields, A::Error> {
-                let mut fields = Vec::with_capacity(FIELDS_USUAL);
+                let mut fields = Fields::default();
                 while let Some(name) = map.next_key::<Text>()? {
                     if let Value(Some(value)) = map.next_value()? {
-                        fields.push((name, value));
+                        fields.push(&name, &value);
                     }
                 }
-                Ok(Fields(fields))
+                Ok(fields)
             }
 
             fn visit_unit<E>(self) -> Result<Fields, E> {

@@ -65,16 +65,12 @@ impl Header {
 
     /// The header of an answer to this request.
     pub(crate) fn answered(&self, code: i32, remark: Option<String>, fields: Fields) -> Header {
-        Header {
-            encoding: self.encoding,
-            code,
-            opaque: self.opaque,
-            flag: ANSWER,
-            version: VERSION,
-            language: "JAVA".into(),
-            remark,
-            fields,
-        }
+        Header { remark, fields, ..Header::response(self.encoding, self.opaque, code) }
+    }
+
+    /// The header of the response to the request with this encoding and number.
+    pub(crate) fn response(encoding: Encoding, opaque: i32, code: i32) -> Header {
+        Header { encoding, flag: ANSWER, ..Header::request(code, opaque, Fields::default()) }
     }
 
     /// The header of a request to a client that waits for no answer.
@@ -133,14 +129,14 @@ pub fn take(input: &mut BytesMut, limits: Limits) -> Result<Option<Frame>, Strin
     if input.len() < 4 + length {
         return Ok(None);
     }
-    let mut frame = input.split_to(4 + length).freeze();
-    frame.advance(PREFIX);
-    let header = frame.split_to(header_bytes);
+    let header = &input[PREFIX..PREFIX + header_bytes];
     let header = match encoding {
-        Encoding::Json => json::read(&header),
-        Encoding::Binary => binary::read(&header),
+        Encoding::Json => json::read(header),
+        Encoding::Binary => binary::read(header),
     };
-    Ok(Some(Frame { header: header?, body: frame }))
+    input.advance(PREFIX + header_bytes);
+    let body = input.split_to(length - 4 - header_bytes).freeze();
+    Ok(Some(Frame { header: header?, body }))
 }
 
 /// How many bytes are still to come of the frame with which `input` begins, if that is known.
@@ -163,7 +159,7 @@ fn check_length(length: usize, limits: Limits) -> Result<(), String> {
 /// Writes a frame.
 pub fn write(header: &Header, body: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(HEAD_BYTES_USUAL + body.len());
-    write_head(header, body.len(), &mut out);
+    append_head(&mut out, header, header.fields.iter(), body.len());
     out.put_slice(body);
     out.into()
 }
@@ -171,22 +167,30 @@ pub fn write(header: &Header, body: &[u8]) -> Bytes {
 /// The part of a frame before its body.
 pub(crate) fn head(header: &Header, body_bytes: usize) -> Bytes {
     let mut out = Vec::with_capacity(HEAD_BYTES_USUAL);
-    write_head(header, body_bytes, &mut out);
+    append_head(&mut out, header, header.fields.iter(), body_bytes);
     out.into()
 }
 
-fn write_head(header: &Header, body_bytes: usize, out: &mut Vec<u8>) {
-    out.put_bytes(0, PREFIX);
+/// Appends the part of a frame before its body, with `fields` in place of the header's own.
+pub(crate) fn append_head<'a>(
+    out: &mut Vec<u8>,
+    header: &Header,
+    fields: impl Iterator<Item = (&'a str, &'a str)>,
+    body_bytes: usize,
+) {
+    let start = out.len();
+    out.extend_from_slice(&[0; PREFIX]);
     let kind = match header.encoding {
         Encoding::Json => {
-            json::write(header, out);
+            json::write(header, fields, out);
             0
         }
         Encoding::Binary => {
-            binary::write(header, out);
+            binary::write(header, fields, out);
             1u32 << 24
         }
     };
+    let out = &mut out[start..];
     let header_bytes = (out.len() - PREFIX) as u32;
     let length = (out.len() - 4 + body_bytes) as u32;
     out[..4].copy_from_slice(&length.to_be_bytes());

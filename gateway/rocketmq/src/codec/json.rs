@@ -2,6 +2,7 @@
 
 use super::fields::{Fields, Text};
 use super::frame::{Encoding, Header};
+use super::java_header;
 use serde::Deserialize;
 
 #[derive(Deserialize)]
@@ -22,6 +23,10 @@ struct Read {
 }
 
 pub(super) fn read(bytes: &[u8]) -> Result<Header, String> {
+    std::str::from_utf8(bytes).ok().and_then(java_header::scan).map_or_else(|| parse(bytes), Ok)
+}
+
+pub(super) fn parse(bytes: &[u8]) -> Result<Header, String> {
     // One check of UTF-8 for the whole header is faster than one for each string.
     let read: Read = std::str::from_utf8(bytes)
         .map_or_else(|_| serde_json::from_slice(bytes), serde_json::from_str)
@@ -39,11 +44,18 @@ pub(super) fn read(bytes: &[u8]) -> Result<Header, String> {
 }
 
 /// Every response passes here. With serde it would take several times the instructions.
-pub(super) fn write(header: &Header, out: &mut Vec<u8>) {
+pub(super) fn write<'a>(
+    header: &Header,
+    fields: impl Iterator<Item = (&'a str, &'a str)>,
+    out: &mut Vec<u8>,
+) {
     put_number(out, r#"{"code":"#, header.code);
     out.extend_from_slice(br#","extFields":{"#);
-    for (index, (name, value)) in header.fields.0.iter().enumerate() {
-        put_text(out, if index == 0 { "" } else { "," }, name);
+    for (index, (name, value)) in fields.enumerate() {
+        if index > 0 {
+            out.push(b',');
+        }
+        put_text(out, "", name);
         put_text(out, ":", value);
     }
     put_number(out, r#"},"flag":"#, header.flag);
@@ -56,11 +68,13 @@ pub(super) fn write(header: &Header, out: &mut Vec<u8>) {
     out.push(b'}');
 }
 
+#[inline(always)] // `before` is a constant, which is then copied without a call.
 fn put_number(out: &mut Vec<u8>, before: &str, number: i32) {
     out.extend_from_slice(before.as_bytes());
-    serde_json::to_writer(out, &number).expect("memory takes all");
+    out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
 
+#[inline(always)] // As `put_number`.
 fn put_text(out: &mut Vec<u8>, before: &str, text: &str) {
     out.extend_from_slice(before.as_bytes());
     // Without an early end, the compiler tests many bytes at once.
@@ -84,7 +98,7 @@ mod tests {
             let fields = Fields::default().with(&text, &text).with("", "");
             let header = Header::default().answered(i32::MIN, Some(text), fields);
             let mut written = Vec::new();
-            write(&header, &mut written);
+            write(&header, header.fields.iter(), &mut written);
             assert_eq!(read(&written), Ok(header));
         }
     }

@@ -7,6 +7,7 @@ pub mod compressed;
 pub mod configs;
 pub mod fields;
 pub mod frame;
+mod java_header;
 pub mod json;
 pub(crate) mod numbers;
 pub mod properties;

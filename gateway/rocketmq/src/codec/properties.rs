@@ -1,5 +1,6 @@
 //! Properties of a message as RocketMQ writes them: `key \x01 value \x02`, again and again.
 
+use memchr::memchr;
 use ringmq::{Flush, Message};
 
 /// Between a key and its value.
@@ -58,17 +59,51 @@ const OTHERS: [&str; 21] = [
     "__transactionId__",
 ];
 
+/// What becomes of a property when its message is sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Tag,
+    Keys,
+    Id,
+    Group,
+    /// With the value `false`, the message is flushed asynchronously.
+    Wait,
+    /// Dropped: a receipt is of one delivery, and a consumer that forwards a message sends it along.
+    Receipt,
+    /// Stays a property, and changes how the message is sent. That needs the general path.
+    Directive,
+    Plain,
+}
+
+pub(crate) fn role(key: &str) -> Role {
+    match key {
+        TAGS => Role::Tag,
+        KEYS => Role::Keys,
+        UNIQ_KEY => Role::Id,
+        SHARDING_KEY => Role::Group,
+        WAIT => Role::Wait,
+        RECEIPT => Role::Receipt,
+        DELAY | DELAY_SEC | DELAY_MS | DELIVER_MS | PRIORITY | REPLY_TO | LITE_TOPIC
+        | MULTI_DISPATCH | TIMER_DELETE => Role::Directive,
+        _ => Role::Plain,
+    }
+}
+
+/// The keys in the value of [`KEYS`].
+pub(crate) fn keys(value: &str) -> impl Iterator<Item = &str> {
+    value.split(' ').filter(|key| !key.is_empty())
+}
+
 /// Adds a property to a message. Those with a meaning for RingMQ become parts of the message.
 pub fn add(message: Message, key: &str, value: &str) -> Message {
-    match key {
-        TAGS => message.tag(value),
-        KEYS => message.keys(value.split(' ').filter(|key| !key.is_empty())),
-        UNIQ_KEY => message.id(value),
-        SHARDING_KEY => message.group(value),
-        WAIT if value == "false" => message.flush(Flush::Async),
-        // A receipt is of one delivery. A consumer that forwards a message sends it along.
-        WAIT | RECEIPT => message,
-        _ => message.property(key, value),
+    match role(key) {
+        Role::Tag => message.tag(value),
+        Role::Keys => message.keys(keys(value)),
+        Role::Id => message.id(value),
+        Role::Group => message.group(value),
+        Role::Wait if value == "false" => message.flush(Flush::Async),
+        Role::Wait | Role::Receipt => message,
+        Role::Directive | Role::Plain => message.property(key, value),
     }
 }
 
@@ -104,9 +139,23 @@ pub(crate) fn is_reserved(name: &str) -> bool {
 
 /// Reads properties. Entries without a key or a value are left out, as RocketMQ does.
 pub fn read(text: &str) -> impl Iterator<Item = (&str, &str)> {
-    text.split(VALUE_END)
-        .filter_map(|entry| entry.split_once(KEY_END))
-        .filter(|(key, value)| !key.is_empty() && !value.is_empty())
+    let mut rest = text;
+    std::iter::from_fn(move || {
+        while !rest.is_empty() {
+            let entry;
+            (entry, rest) = split_at_first(rest, VALUE_END);
+            let (key, value) = split_at_first(entry, KEY_END);
+            if !key.is_empty() && !value.is_empty() {
+                return Some((key, value));
+            }
+        }
+        None
+    })
+}
+
+/// What is before and after an ASCII character. Without one, all is before it.
+fn split_at_first(text: &str, separator: char) -> (&str, &str) {
+    memchr(separator as u8, text.as_bytes()).map_or((text, ""), |at| (&text[..at], &text[at + 1..]))
 }
 
 /// The value of a property.

@@ -39,8 +39,8 @@ pub(crate) fn of<'a>(header: &'a Header, body: &'a [u8]) -> Option<Signed<'a>> {
             && !ADDED.contains(&name)
             && (name != UNIQUE_KEY_QUERY || header.version > LAST_WITHOUT)
     };
-    let mut signed: Vec<_> = fields.0.iter().filter(|(name, _)| is_signed(name)).collect();
-    signed.sort_by(|(a, _), (b, _)| a.cmp(b));
+    let mut signed: Vec<_> = fields.iter().filter(|(name, _)| is_signed(name)).collect();
+    signed.sort_by_key(|(name, _)| *name);
     let values = signed.into_iter().map(|(_, value)| value.as_bytes());
     Some(Signed { access_key, signature, parts: values.chain([body]).collect() })
 }

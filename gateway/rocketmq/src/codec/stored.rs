@@ -130,7 +130,7 @@ fn read_host(text: &str) -> Option<SocketAddr> {
     text.parse().ok().or_else(ip)
 }
 
-fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
+fn put_host(out: &mut impl BufMut, host: SocketAddr) {
     match host.ip() {
         IpAddr::V4(ip) => out.put_slice(&ip.octets()),
         IpAddr::V6(ip) => out.put_slice(&ip.octets()),
@@ -144,15 +144,19 @@ pub(crate) fn offset_id(host: SocketAddr, number: u64) -> String {
 }
 
 /// The ids of several messages, joined by commas.
-pub(crate) fn offset_ids(host: SocketAddr, numbers: impl ExactSizeIterator<Item = u64>) -> String {
+pub(crate) fn offset_ids(host: SocketAddr, numbers: impl Iterator<Item = u64>) -> String {
     const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
     let digits = |byte: u8| [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)]);
-    let mut address = Vec::with_capacity(20);
-    put_host(&mut address, host);
-    let address: Vec<[u8; 2]> = address.into_iter().map(digits).collect();
-    let mut ids = Vec::with_capacity(numbers.len() * (2 * (address.len() + size_of::<u64>()) + 1));
+    const ADDRESS_BYTES_MAX: usize = 20;
+    let mut address = [0; ADDRESS_BYTES_MAX];
+    let mut unused = &mut address[..];
+    put_host(&mut unused, host);
+    let address_bytes = ADDRESS_BYTES_MAX - unused.len();
+    let address = address.map(digits);
+    let id_bytes = 2 * (address_bytes + size_of::<u64>()) + 1;
+    let mut ids = Vec::with_capacity(numbers.size_hint().0 * id_bytes);
     for number in numbers {
-        ids.extend_from_slice(address.as_flattened());
+        ids.extend_from_slice(address[..address_bytes].as_flattened());
         ids.extend_from_slice(number.to_be_bytes().map(digits).as_flattened());
         ids.push(b',');
     }

@@ -4,7 +4,7 @@
 use super::compressed::unpack;
 use super::fields::Fields;
 use super::frame::{Encoding, Frame, Header, Limits, take, write};
-use super::properties;
+use super::{java_header, json, properties};
 use bytes::{Bytes, BytesMut};
 use std::io::Write;
 
@@ -66,8 +66,8 @@ fn a_frame_waits_until_all_of_it_is_there() {
 fn any_header_is_read_as_it_was_written() {
     let mut random = Random(42);
     for round in 0..5_000 {
-        let fields = (0..random.below(6))
-            .map(|at| (format!("{at}{}", random.text()).into(), random.text().into()));
+        let fields =
+            (0..random.below(6)).map(|at| (format!("{at}{}", random.text()), random.text()));
         let fields = fields.collect();
         let header = Header {
             encoding: if round % 2 == 0 { Encoding::Json } else { Encoding::Binary },
@@ -77,7 +77,7 @@ fn any_header_is_read_as_it_was_written() {
             version: random.below(600) as i32,
             language: "GO".into(),
             remark: Some(random.text()).filter(|text| !text.is_empty()),
-            fields: Fields(fields),
+            fields,
         };
         let body: Vec<u8> = (0..random.below(50)).map(|_| random.below(256) as u8).collect();
         let mut input = BytesMut::from(&*write(&header, &body));
@@ -106,6 +106,53 @@ fn changed_frames_are_refused_or_read_and_never_panic() {
         }
     }
     assert!(refused > 1_000 && taken > 1_000, "{refused} refused, {taken} taken");
+}
+
+#[test]
+fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
+    const PIECES: [&str; 20] = [
+        "",
+        "0",
+        "-",
+        "-0",
+        "7",
+        "2147483647",
+        "-2147483648",
+        ".",
+        " ",
+        "\"",
+        "\\",
+        "\\\"",
+        "\\u0001",
+        "\\u0002",
+        "\\u0003",
+        "\u{1f}",
+        "\u{7f}",
+        "¢ܜ😀",
+        "\",\"\":\"",
+        "}",
+    ];
+    let mut random = Random(3);
+    let mut scanned = 0;
+    for (frame, ..) in &SENDS[..2] {
+        let sent = std::str::from_utf8(&frame[8..frame.len() - b"hello".len()]).unwrap();
+        assert_eq!(java_header::scan(sent), Some(json::parse(sent.as_bytes()).unwrap()));
+        for _ in 0..15_000 {
+            let mut text = sent.to_owned();
+            for _ in 0..=random.below(2) {
+                let start = random.below(text.len() + 1);
+                let replaced = start..start + random.below(3);
+                if text.get(replaced.clone()).is_some() {
+                    text.replace_range(replaced, PIECES[random.below(PIECES.len())]);
+                }
+            }
+            if let Some(header) = java_header::scan(&text) {
+                assert_eq!(json::parse(text.as_bytes()), Ok(header), "{text}");
+                scanned += 1;
+            }
+        }
+    }
+    assert!((2_000..28_000).contains(&scanned), "{scanned}");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! One connection of a client.
 //!
 //! Invariants:
-//! - requests run concurrently, so that a long poll delays nothing. Short sends share a task, and
-//!   every other request has its own;
+//! - requests run concurrently, so that a long poll delays nothing. Plain sends need no task
+//!   (`handlers/fast_send.rs`), other short ones share one, and every other request has its own;
 //! - memory is bounded: no more is read while requests of `request_bytes_max` are under way, and a
 //!   client that takes nothing is closed after `write_timeout`;
 //! - one-way requests beyond `requests_max` wait unread, since nobody would see them refused;
@@ -16,35 +16,45 @@ use crate::codec::frame::{self, Frame, Header, Limits};
 use crate::codec::refusal::Refusal;
 use crate::codec::signature;
 use crate::remoting::consuming::Consuming;
-use crate::remoting::handlers::{Answer, Call, is_poll, is_route, is_short_send};
+use crate::remoting::handlers::{
+    Answer, Call, FastSends, is_poll, is_route, is_send, is_short_send, queue_key,
+};
 use crate::remoting::order::{Order, Turn};
 use crate::remoting::proxy_protocol;
+use crate::remoting::send_order::{SendOrder, SendTurn};
 use crate::remoting::sends::Sends;
 use crate::signatures::{Sender, Senders, Unknown};
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use ringmq_gateway_base::socket::Visitor;
-use ringmq_gateway_base::socket::within;
+use ringmq_gateway_base::drops::{DropReason, Protocol};
+use ringmq_gateway_base::socket::{Visitor, idle_error, within};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
 use ringmq_gateway_base::tls;
 use std::collections::{HashMap, HashSet};
+use std::future::poll_fn;
 use std::io::{self, Cursor, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::atomic::{AtomicI32, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 use tokio::io::{self as sockets, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::task::coop::unconstrained;
+use tokio::time::{sleep, timeout};
 
 /// Room made for each read.
 const READ_BYTES: usize = 16 << 10;
 
 /// A long frame gets at most this many times the space of what has arrived, whatever it announces.
 const READ_AHEAD: usize = 16;
+
+/// After this many bytes of requests without a pause, other tasks and the connection's writer run.
+const TURN_BYTES: usize = 256 << 10;
 
 /// Most frames that one write sends.
 const FRAMES_TOGETHER: usize = 64;
@@ -56,7 +66,8 @@ const SLOW_PAUSE: Duration = Duration::from_millis(20);
 type Sent = [Bytes; 2];
 
 /// Both directions of a connection, with or without TLS.
-type Halves = (Box<dyn AsyncRead + Unpin + Send>, Box<dyn AsyncWrite + Unpin + Send>);
+type Halves = (Box<dyn AsyncRead + Unpin + Send>, Writer);
+type Writer = Box<dyn AsyncWrite + Unpin + Send>;
 
 /// The sending half of a connection, and whom it connects.
 #[derive(Debug)]
@@ -77,7 +88,7 @@ pub(crate) struct Link {
     /// Who waits for answers of the client, by the number of the request.
     asked: Mutex<HashMap<i32, oneshot::Sender<Frame>>>,
     consuming: Mutex<Consuming>,
-    senders: Senders,
+    pub(super) senders: Senders,
     /// With access control, the topics whose routes the client has got.
     routed: Mutex<HashSet<Box<str>>>,
 }
@@ -88,7 +99,10 @@ impl Link {
     }
 
     fn send(&self, header: &Header, body: Bytes) {
-        let head = frame::head(header, body.len());
+        self.send_encoded(frame::head(header, body.len()), body);
+    }
+
+    pub(super) fn send_encoded(&self, head: Bytes, body: Bytes) {
         self.waiting.fetch_add(head.len() + body.len(), Relaxed);
         // The connection may have closed.
         let _ = self.out.send([head, body]);
@@ -233,64 +247,104 @@ async fn both(
     input: BytesMut,
     frames: mpsc::UnboundedReceiver<Sent>,
 ) -> io::Result<()> {
-    tokio::select! {
-        read = read(rocketmq, link, reader, input) => read,
-        written = write(rocketmq, link, writer, frames) => written,
-    }
+    let room = Arc::new(Semaphore::new(rocketmq.config.request_bytes_max));
+    // Only this task locks it, but the task can move between threads.
+    let fast = Mutex::new(FastSends::new(rocketmq, link, &room));
+    let mut reading = pin!(read(rocketmq, link, &room, &fast, reader, input));
+    // A client that never pauses would leave nothing of the task's budget for its responses.
+    let mut writing = pin!(unconstrained(write(rocketmq, link, &fast, writer, frames)));
+    poll_fn(|context| {
+        let read = reading.as_mut().poll(context);
+        lock(&fast).end_turn();
+        let written = writing.as_mut().poll(context);
+        if read.is_ready() { read } else { written }
+    })
+    .await
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("a panic ends the connection")
 }
 
 async fn write(
     rocketmq: &RocketMq,
     link: &Link,
-    mut writer: impl AsyncWrite + Unpin,
+    fast: &Mutex<FastSends<'_>>,
+    mut writer: Writer,
     mut frames: mpsc::UnboundedReceiver<Sent>,
 ) -> io::Result<()> {
     let limit = rocketmq.config.write_timeout;
+    let mut waiting = Vec::with_capacity(FRAMES_TOGETHER);
+    let mut responses = Vec::new();
+    loop {
+        // The link keeps the channel open. Fast responses need no waker: this task has written them.
+        poll_fn(|context| {
+            std::mem::swap(&mut responses, &mut lock(fast).responses);
+            let received = frames.poll_recv_many(context, &mut waiting, FRAMES_TOGETHER);
+            if responses.is_empty() { received.map(drop) } else { Poll::Ready(()) }
+        })
+        .await;
+        if waiting.is_empty() {
+            write_all(&mut writer, &mut [IoSlice::new(&responses)], limit).await?;
+        } else {
+            let mut slices = vec![IoSlice::new(&responses)];
+            slices.extend(waiting.iter().flatten().map(|part| IoSlice::new(part)));
+            write_all(&mut writer, &mut slices, limit).await?;
+            link.waiting.fetch_sub(waiting.iter().flatten().map(Bytes::len).sum(), Relaxed);
+            waiting.clear();
+        }
+        responses.clear();
+        responses.shrink_to(READ_BYTES);
+    }
+}
+
+async fn write_all(
+    writer: &mut Writer,
+    mut rest: &mut [IoSlice<'_>],
+    limit: Duration,
+) -> io::Result<()> {
+    while !rest.is_empty() {
+        let written = in_time(limit, writer.write_vectored(rest)).await?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
+        }
+        IoSlice::advance_slices(&mut rest, written);
+    }
+    // Encrypted bytes may wait for others.
+    in_time(limit, writer.flush()).await
+}
+
+/// Limits a write. Most do not wait, and get no timer.
+async fn in_time<T>(limit: Duration, write: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    let mut write = pin!(write);
+    if let Some(written) = write.as_mut().now_or_never() {
+        return written;
+    }
     let late =
         || io::Error::new(io::ErrorKind::TimedOut, "the client is not reading its responses");
-    let mut waiting = Vec::with_capacity(FRAMES_TOGETHER);
-    while frames.recv_many(&mut waiting, FRAMES_TOGETHER).await > 0 {
-        let parts = waiting.iter().flatten();
-        let mut slices: Vec<_> = parts.map(|part| IoSlice::new(part)).collect();
-        let mut rest = &mut *slices;
-        while !rest.is_empty() {
-            let written = timeout(limit, writer.write_vectored(rest)).await;
-            let written = written.unwrap_or_else(|_| Err(late()))?;
-            IoSlice::advance_slices(&mut rest, written);
-            if written == 0 {
-                return Err(io::ErrorKind::WriteZero.into());
-            }
-        }
-        if frames.is_empty() {
-            // Encrypted bytes may wait for others.
-            timeout(limit, writer.flush()).await.unwrap_or_else(|_| Err(late()))?;
-        }
-        link.waiting.fetch_sub(waiting.iter().flatten().map(Bytes::len).sum(), Relaxed);
-        waiting.clear();
-    }
-    Ok(())
+    timeout(limit, write).await.unwrap_or_else(|_| Err(late()))
 }
 
 async fn read(
     rocketmq: &Arc<RocketMq>,
     link: &Arc<Link>,
+    room: &Arc<Semaphore>,
+    fast: &Mutex<FastSends<'_>>,
     mut reader: impl AsyncRead + Unpin,
     mut input: BytesMut,
 ) -> io::Result<()> {
     let config = &rocketmq.config;
     let limits =
         Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
-    let room = Arc::new(Semaphore::new(config.request_bytes_max));
-    let one_way = Arc::new(Semaphore::new(config.requests_max.clamp(1, Semaphore::MAX_PERMITS)));
-    let (mut polls, mut order) = (JoinSet::new(), Order::default());
-    let mut sends = Sends::default();
-    let spawn_watched = |task: BoxFuture<'static, ()>| {
-        let rocketmq = Arc::clone(rocketmq);
-        tokio::spawn(async move { rocketmq.figures.stalls.watch(task).await });
-    };
+    let mut tasks = RequestTasks::new(rocketmq, link, room);
+    // Postponing one timer takes no lock, and wakes no thread.
+    let mut idle = pin!(sleep(config.idle_timeout));
+    let mut turn_bytes = 0;
     loop {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
+        let mut unread = input.len();
         while let Some(frame) = frame::take(&mut input, limits).map_err(invalid)? {
+            turn_bytes += std::mem::replace(&mut unread, input.len()) - input.len();
             if frame.header.is_answer() {
                 // The client may answer too late, or what nobody asked.
                 if let Some(waits) = link.asked().remove(&frame.header.opaque) {
@@ -298,39 +352,92 @@ async fn read(
                 }
                 continue;
             }
-            let bytes = frame.body.len().min(config.request_bytes_max) as u32;
-            let Ok(taken) = Arc::clone(&room).acquire_many_owned(bytes).await else { break };
-            let taken = match frame.header.is_one_way() {
-                true => (taken, Arc::clone(&one_way).acquire_owned().await.ok()),
-                false => (taken, None),
-            };
-            while polls.try_join_next().is_some() {}
-            let is_poll = is_poll(frame.header.code);
-            let turn = (order.next(frame.header.code), Instant::now());
-            let (rocketmq, link) = (Arc::clone(rocketmq), Arc::clone(link));
-            if is_short_send(&frame) {
-                let send = Box::pin(async move {
-                    answer_one(&rocketmq, link, frame, turn).await;
-                    drop(taken);
-                });
-                sends.add(send, spawn_watched).await;
-                continue;
+            let order = &tasks.send_order;
+            let sent = poll_fn(|context| Poll::Ready(lock(fast).try_send(&frame, order, context)));
+            if !is_send(frame.header.code) || sent.await.is_none() {
+                tasks.start(frame).await;
             }
-            let answering = async move {
-                rocketmq.figures.stalls.watch(pin!(answer_one(&rocketmq, link, frame, turn))).await;
-                drop(taken);
-            };
-            if is_poll {
-                polls.spawn(answering);
-            } else {
-                tokio::spawn(answering);
+            if turn_bytes >= TURN_BYTES {
+                turn_bytes = 0;
+                tokio::task::yield_now().await;
             }
         }
         // A buffer that doubles until a batch fits would copy it, and take a read for each step.
         let missing = frame::missing_bytes(&input).min(READ_AHEAD * input.len());
         input.reserve(missing.max(READ_BYTES));
-        if within(config.idle_timeout, reader.read_buf(&mut input)).await? == 0 {
+        if let Some(deadline) = tokio::time::Instant::now().checked_add(config.idle_timeout) {
+            idle.as_mut().reset(deadline);
+        }
+        let mut reading = pin!(reader.read_buf(&mut input));
+        let read = poll_fn(|context| {
+            let read = reading.as_mut().poll(context);
+            if read.is_ready() {
+                return read;
+            }
+            turn_bytes = 0;
+            idle.as_mut().poll(context).map(|()| Err(idle_error()))
+        });
+        if read.await? == 0 {
             return Ok(());
+        }
+    }
+}
+
+/// The general path: runs the requests of a connection in tasks.
+struct RequestTasks<'a> {
+    rocketmq: &'a Arc<RocketMq>,
+    link: &'a Arc<Link>,
+    room: &'a Arc<Semaphore>,
+    one_way: Arc<Semaphore>,
+    polls: JoinSet<()>,
+    order: Order,
+    send_order: SendOrder,
+    sends: Sends,
+}
+
+impl<'a> RequestTasks<'a> {
+    fn new(rocketmq: &'a Arc<RocketMq>, link: &'a Arc<Link>, room: &'a Arc<Semaphore>) -> Self {
+        let requests_max = rocketmq.config.requests_max.clamp(1, Semaphore::MAX_PERMITS);
+        let one_way = Arc::new(Semaphore::new(requests_max));
+        let (polls, order, send_order, sends) = Default::default();
+        RequestTasks { rocketmq, link, room, one_way, polls, order, send_order, sends }
+    }
+
+    /// Starts a request as soon as the connection's limits allow it.
+    async fn start(&mut self, frame: Frame) {
+        let bytes = frame.body.len().min(self.rocketmq.config.request_bytes_max) as u32;
+        let Ok(taken) = Arc::clone(self.room).acquire_many_owned(bytes).await else { return };
+        let taken = match frame.header.is_one_way() {
+            true => (taken, Arc::clone(&self.one_way).acquire_owned().await.ok()),
+            false => (taken, None),
+        };
+        while self.polls.try_join_next().is_some() {}
+        let code = frame.header.code;
+        let turn = (self.order.next(code), Instant::now());
+        let send_turn = is_send(code).then(|| self.send_order.next(queue_key(&frame.header)));
+        let rocketmq = Arc::clone(self.rocketmq);
+        let link = Arc::clone(self.link);
+        if is_short_send(&frame) {
+            let send = Box::pin(async move {
+                answer_one(&rocketmq, link, frame, turn, send_turn).await;
+                drop(taken);
+            });
+            let rocketmq = self.rocketmq;
+            let spawn_watched = |task: BoxFuture<'static, ()>| {
+                let rocketmq = Arc::clone(rocketmq);
+                tokio::spawn(async move { rocketmq.figures.stalls.watch(task).await });
+            };
+            return self.sends.add(send, spawn_watched).await;
+        }
+        let answering = async move {
+            let answering = pin!(answer_one(&rocketmq, link, frame, turn, send_turn));
+            rocketmq.figures.stalls.watch(answering).await;
+            drop(taken);
+        };
+        if is_poll(code) {
+            self.polls.spawn(answering);
+        } else {
+            tokio::spawn(answering);
         }
     }
 }
@@ -369,6 +476,7 @@ async fn answer_one(
     link: Arc<Link>,
     frame: Frame,
     (turn, arrived): (Turn, Instant),
+    send_turn: Option<SendTurn>,
 ) {
     let running = link.admit(rocketmq.config.requests_max);
     let Frame { header, body } = frame;
@@ -383,7 +491,7 @@ async fn answer_one(
         let code = header.code;
         let call = |sender| {
             let (rocketmq, link) = (Arc::clone(rocketmq), Arc::clone(&link));
-            Call { rocketmq, sender, link, header, body, arrived }
+            Call { rocketmq, sender, link, header, body, arrived, send_turn }
         };
         match found {
             Ok(sender) if rocketmq.config.access && is_poll(code) => {
@@ -403,5 +511,7 @@ async fn answer_one(
     let Answer { code, remark, fields, body } = answer;
     if !asked.is_one_way() {
         link.send(&asked.answered(code, remark, fields), body);
+    } else if is_send(asked.code) && remark.is_some() {
+        rocketmq.figures.drops.record(Protocol::Remoting, DropReason::Rejected, 1, &link.peer);
     }
 }

@@ -8,6 +8,7 @@
 //! | `locks.rs`, `resets.rs` | caches of locks and commits; with brokers of 0.2.0, the locks and resets themselves |
 //! | `consuming.rs` | what a connection's requests have shown about its consumers |
 //! | `order.rs` | which requests of a connection wait for its commits |
+//! | `send_order.rs`, `sends.rs` | the order of sends on the general path, and the task of the short ones |
 //! | `samples.rs` | counters at the times when tools asked, for rates |
 
 pub(super) mod connection;
@@ -18,6 +19,7 @@ mod order;
 mod proxy_protocol;
 pub(super) mod resets;
 pub(super) mod samples;
+mod send_order;
 mod sends;
 
 pub(crate) use connection::serve;

@@ -1,4 +1,4 @@
-//! One task for the short sends of a connection.
+//! One task for the short sends of a connection that need the general path.
 //!
 //! With a task for each, threads wake each other for a few microseconds of work, and hand the
 //! producer's lock back and forth.

@@ -8,6 +8,7 @@
 
 mod admin;
 mod consumers;
+mod fast_send;
 mod locks;
 mod lookup;
 mod modes;
@@ -19,7 +20,8 @@ mod retry;
 mod routes;
 mod send;
 
-pub(crate) use send::is_short_send;
+pub(super) use fast_send::FastSends;
+pub(super) use send::{is_short_send, queue_key};
 
 use crate::RocketMq;
 use crate::codec::codes::{answer, request as code};
@@ -31,6 +33,7 @@ use crate::codec::stored::{self, Place};
 use crate::commits::Consumer;
 use crate::receivers::NoReceiver;
 use crate::remoting::connection::Link;
+use crate::remoting::send_order::SendTurn;
 use crate::signatures::Sender;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -55,6 +58,8 @@ pub(crate) struct Call {
     pub(crate) header: Header,
     pub(crate) body: Bytes,
     pub(crate) arrived: Instant,
+    /// Only sends have one.
+    pub(crate) send_turn: Option<SendTurn>,
 }
 
 /// What a client gets.
@@ -112,6 +117,22 @@ pub(crate) fn is_poll(code: i32) -> bool {
     matches!(code, code::PULL_MESSAGE | code::LITE_PULL_MESSAGE | code::POP_MESSAGE)
 }
 
+/// Whether a request has messages of a producer.
+pub(crate) fn is_send(code: i32) -> bool {
+    matches!(code, code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE)
+}
+
+/// A field that has a short name in the newer sends.
+fn either<'a>(header: &'a Header, long: &str, short: &str) -> Option<&'a str> {
+    let is_short = matches!(header.code, code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE);
+    header.fields.get(long).or_else(|| header.fields.get(short).filter(|_| is_short))
+}
+
+/// The broker that a request names.
+fn named_broker(header: &Header) -> Option<&str> {
+    either(header, "bname", "n").filter(|named| !named.is_empty())
+}
+
 impl Call {
     /// Through which requests go to brokers, with the rights of the sender.
     fn agent(&self) -> &Agent {
@@ -150,9 +171,7 @@ impl Call {
     async fn concealed(&self, refusal: Refusal) -> Refusal {
         let named = || self.header.fields.get("topic");
         let (action, topic) = match self.header.code {
-            code::SEND_MESSAGE | code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE => {
-                (Action::Publish, send::Header::of(self).topic().ok())
-            }
+            code if is_send(code) => (Action::Publish, send::Header::of(self).topic().ok()),
             code::CREATE_TOPIC | code::DELETE_TOPIC_IN_BROKER => return refusal,
             code if is_route(code) => return refusal,
             code if is_poll(code) => (Action::Subscribe, named()),
@@ -165,7 +184,7 @@ impl Call {
 
     /// Does what the client asks.
     pub(crate) async fn answer(&self) -> Answer {
-        tracing::trace!(request = self.header.code, fields = ?self.header.fields.0, peer = %self.link.peer);
+        tracing::trace!(request = self.header.code, fields = ?self.header.fields, peer = %self.link.peer);
         let is_large = self.body.len() > LARGE_BYTES && !send::is_light_batch(self)
             || send::Header::of(self).may_expand(&self.body);
         // Some requests are answered by `begin` itself.
@@ -230,13 +249,10 @@ impl Call {
 
     /// The broker that is asked: the one that the request names, or the one whose port this is.
     async fn broker(&self) -> Result<Arc<str>, Refusal> {
-        let fields = &self.header.fields;
-        let is_send = matches!(self.header.code, code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE);
-        let named = fields.get("bname").or_else(|| fields.get("n").filter(|_| is_send));
-        if let Some(named) = named.filter(|named| !named.is_empty()) {
+        if let Some(named) = named_broker(&self.header) {
             // No other broker stands in: it has other messages at the same offsets.
             if self.rocketmq.known_broker(named).is_none() {
-                let topic = fields.get("topic").or_else(|| fields.get("b").filter(|_| is_send));
+                let topic = either(&self.header, "topic", "b");
                 // The queues of a retired broker keep its name.
                 let has_moved = match topic {
                     Some(topic) => {

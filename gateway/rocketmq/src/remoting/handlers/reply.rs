@@ -8,7 +8,7 @@ use super::send::Header;
 use super::{Answered, Call, Refusal};
 use crate::codec::codes::answer;
 use crate::codec::codes::request::PUSH_REPLY_MESSAGE;
-use crate::codec::fields::{Fields, Text};
+use crate::codec::fields::Fields;
 use crate::codec::properties as names;
 use crate::remoting::connection::Running;
 use ringmq::gateway::{ReplySlot, send_reply};
@@ -120,9 +120,8 @@ pub(super) async fn pass_on(call: &Call) -> Answered {
         Refusal::new(answer::SYSTEM_ERROR, text)
     };
     if let Some(address) = address {
-        let add =
-            |message: Message, (name, value): &(Text, Text)| message.property(&**name, &**value);
-        let message = fields.0.iter().fold(Message::new(header.topic()?, call.body.clone()), add);
+        let add = |message: Message, (name, value): (&str, &str)| message.property(name, value);
+        let message = fields.iter().fold(Message::new(header.topic()?, call.body.clone()), add);
         match send_reply(&call.agent().client, address, message).await {
             Err(error) if error.kind() == ErrorKind::NotFound => return Err(gone()),
             sent => sent?,

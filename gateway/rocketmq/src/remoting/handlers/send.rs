@@ -1,9 +1,9 @@
-//! Messages from producers.
+//! Messages from producers: the general path, and what it shares with `fast_send.rs`.
 
 use super::reply::{self, Expected};
 use super::routes::TEMPLATE_QUEUES;
 use super::{Answer, Answered, Call, Refusal, retry};
-use crate::codec::batch::next_of_batch;
+use crate::codec::batch::{next_entry, next_of_batch};
 use crate::codec::codes::{answer, request};
 use crate::codec::compressed::{COMPRESSED, unpack};
 use crate::codec::fields::Fields;
@@ -13,16 +13,20 @@ use crate::codec::properties as names;
 use crate::codec::stored::{offset_id, offset_ids};
 use crate::queue;
 use crate::recall;
-use bytes::{Buf, Bytes};
-use ringmq::gateway::{lenient, unattended};
+use crate::remoting::send_order::QueueKey;
+use bytes::Bytes;
+use ringmq::gateway::{
+    COMPRESSED_BYTES_MIN, lenient, send_batch_in_turn, send_in_turn, unattended,
+};
 use ringmq::{ErrorKind, Message, Queue, SendReceipt, SendStatus};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
 use ringmq_schema::names::RETRY_PREFIX;
+use ringmq_schema::placement::fnv1a;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Flags of a message that belongs to a transaction, and their value until that ends.
-const TRANSACTION: i32 = 12;
+pub(super) const TRANSACTION: i32 = 12;
 const HALF: i32 = 4;
 /// Ends of transactions.
 const COMMIT: i32 = 8;
@@ -31,8 +35,8 @@ const ROLLBACK: i32 = 12;
 /// A compressed body of this length expands to 1 MiB at most with zlib. The other ways are faster.
 const PACKED_BYTES_SMALL: usize = 1 << 10;
 
-/// From this length on, the producer compresses a body, which is worth a thread.
-const SHORT_BODY_BYTES: usize = 4 << 10;
+/// A batch of this length is stored, however large its records are (RocketMQ `maxMessageSize`).
+const CLIENT_BATCH_BYTES_MAX: usize = 4 << 20;
 /// Bodies of this length together are copied and compressed within a millisecond.
 const LIGHT_BATCH_BYTES: usize = 256 << 10;
 
@@ -43,6 +47,7 @@ const ONE_WAY_PAUSE: Duration = Duration::from_millis(100);
 /// The fields of a send, whose names are short or long.
 pub(super) struct Header<'a> {
     fields: &'a Fields,
+    code: i32,
     is_short: bool,
 }
 
@@ -51,9 +56,13 @@ impl<'a> Header<'a> {
         Header::from_frame(&call.header)
     }
 
-    fn from_frame(header: &'a frame::Header) -> Header<'a> {
+    pub(super) fn from_frame(header: &'a frame::Header) -> Header<'a> {
         let is_long = [request::SEND_MESSAGE, request::SEND_REPLY_MESSAGE];
-        Header { fields: &header.fields, is_short: !is_long.contains(&header.code) }
+        Header {
+            fields: &header.fields,
+            code: header.code,
+            is_short: !is_long.contains(&header.code),
+        }
     }
 
     pub(super) fn name(&self, short: &'static str, long: &'static str) -> &'static str {
@@ -68,16 +77,16 @@ impl<'a> Header<'a> {
         self.fields.text(self.name("b", "topic"))
     }
 
-    /// Whether the body holds several messages. The client for C++ says so only here.
+    /// Whether the body holds several messages. The client for C++ says so only in a field.
     pub(super) fn is_batch(&self) -> bool {
-        self.fields.is(self.name("m", "batch"))
+        self.code == request::SEND_BATCH_MESSAGE || self.fields.is(self.name("m", "batch"))
     }
 
     /// The one message of a send, without what the properties say.
     pub(super) fn single(&self, call: &Call, queue: &Queue) -> Result<Message, Refusal> {
         let body = unpack(self.flags()?, call.body.clone())
             .map_err(|error| Refusal::new(answer::MESSAGE_ILLEGAL, error))?;
-        Ok(plain(call, queue, body, (self.number("h", "flag")?, self.born()?)))
+        Ok(plain(call, queue, body, (self.user_flag()?, self.born()?)))
     }
 
     /// Whether unpacking the body may take long.
@@ -85,7 +94,16 @@ impl<'a> Header<'a> {
         body.len() > PACKED_BYTES_SMALL && self.flags().is_ok_and(|flags| flags & COMPRESSED != 0)
     }
 
-    fn flags(&self) -> Result<i32, Refusal> {
+    pub(super) fn user_flag(&self) -> Result<i32, Refusal> {
+        self.number("h", "flag")
+    }
+
+    /// Negative if the client leaves the choice.
+    pub(super) fn queue_id(&self) -> Result<i32, Refusal> {
+        self.number("e", "queueId")
+    }
+
+    pub(super) fn flags(&self) -> Result<i32, Refusal> {
         self.number("f", "sysFlag")
     }
 
@@ -105,7 +123,7 @@ impl<'a> Header<'a> {
     async fn queue(&self, call: &Call) -> Result<Queue, Refusal> {
         let (topic, broker) = (self.topic()?, call.broker().await?);
         self.prepare_topic(call, topic).await?;
-        let id: i32 = self.number("e", "queueId")?;
+        let id = self.queue_id()?;
         if let Ok(id) = u32::try_from(id) {
             return Ok(queue(topic, &broker, id));
         }
@@ -135,8 +153,33 @@ impl<'a> Header<'a> {
     }
 
     fn born(&self) -> Result<SystemTime, Refusal> {
-        let born: i64 = self.number("g", "bornTimestamp")?;
-        Ok(UNIX_EPOCH + Duration::from_millis(born.max(0) as u64))
+        Ok(UNIX_EPOCH + Duration::from_millis(self.born_ms()? as u64))
+    }
+
+    pub(super) fn born_ms(&self) -> Result<i64, Refusal> {
+        Ok(self.number::<i64>("g", "bornTimestamp")?.max(0))
+    }
+}
+
+/// The queue in whose order a send takes its turn.
+pub(in crate::remoting) fn queue_key(header: &frame::Header) -> QueueKey {
+    let header = Header::from_frame(header);
+    (fnv1a(header.topic().unwrap_or_default().as_bytes()), header.queue_id().unwrap_or(-1))
+}
+
+/// Waits until the producer has the connection's earlier sends to the same queue.
+async fn wait_for_turn(call: &Call) -> Result<(), Refusal> {
+    let Some(turn) = &call.send_turn else { return Ok(()) };
+    let limit = call.rocketmq.config.send_timeout;
+    tokio::time::timeout(limit, turn.wait()).await.map_err(|_| {
+        let text = format!("earlier sends to this queue still wait after {limit:?} (send_timeout)");
+        Refusal::new(answer::SYSTEM_BUSY, text)
+    })
+}
+
+fn end_turn(call: &Call) {
+    if let Some(turn) = &call.send_turn {
+        turn.end();
     }
 }
 
@@ -210,6 +253,7 @@ pub(super) async fn message(call: &Call) -> Answered {
     let header = Header::of(call);
     let topic = header.topic()?;
     if topic.starts_with(RETRY_PREFIX) {
+        end_turn(call);
         return Box::pin(retry::sent_again(call, &header)).await;
     }
     let queue = header.queue(call).await?;
@@ -230,12 +274,23 @@ pub(super) async fn message(call: &Call) -> Answered {
         None => with_properties(call, message, header.properties())?,
     };
     if header.flags()? & TRANSACTION == HALF {
+        // Its commit gives it a position in the queue.
+        end_turn(call);
         return Box::pin(half(call, &header, message)).await;
     }
+    let send = |message| send_in_turn(&call.agent().untyped, message, || end_turn(call));
     let receipt = if call.header.is_one_way() {
-        Box::pin(patiently(|| call.agent().untyped.send(message.clone()))).await?
+        // The wait counts towards its patience, or the sends of a queue would use up theirs in series.
+        let attempt = || async {
+            if let Some(turn) = &call.send_turn {
+                turn.wait().await;
+            }
+            send(message.clone()).await
+        };
+        Box::pin(patiently(attempt)).await?
     } else {
-        call.agent().untyped.send(message).await?
+        wait_for_turn(call).await?;
+        send(message).await?
     };
     sent(call, &[receipt], header.properties()).await
 }
@@ -304,26 +359,47 @@ async fn sent(call: &Call, receipts: &[SendReceipt], properties: &str) -> Answer
     let number = |receipt: &SendReceipt| {
         receipt.stored_id().map_or(0, |id| numbers::number(&id, &receipt.queue, place.shards))
     };
-    let code = match first.status {
+    let ids = offset_ids(place.host, receipts.iter().map(number));
+    let unique_key = names::get(properties, names::UNIQ_KEY);
+    let mut fields: Fields =
+        with_response_fields(first, &ids, unique_key, |fields| fields.iter().copied().collect());
+    if let (Some(key), Some(handle)) = (unique_key, first.recall_handle()) {
+        fields = fields.with("recallHandle", recall::written(&handle, key));
+    }
+    // The parts of a large batch can differ.
+    let weaker = receipts.iter().find(|receipt| receipt.status != SendStatus::SendOk);
+    Ok(Answer { code: code(weaker.unwrap_or(first).status), fields, ..Answer::default() })
+}
+
+/// The code of the response to a send that is stored.
+pub(super) fn code(status: SendStatus) -> i32 {
+    match status {
         SendStatus::FlushDiskTimeout => answer::FLUSH_DISK_TIMEOUT,
         SendStatus::FlushSlaveTimeout => answer::FLUSH_SLAVE_TIMEOUT,
         SendStatus::SlaveNotAvailable => answer::SLAVE_NOT_AVAILABLE,
         _ => answer::SUCCESS,
-    };
-    let mut fields = Fields::default()
-        .with("msgId", offset_ids(place.host, receipts.iter().map(number)))
-        .with("queueId", first.queue.id)
-        // A delayed message has no offset yet.
-        .with("queueOffset", first.offset().unwrap_or(0))
-        .with("MSG_REGION", "DefaultRegion")
-        .with("TRACE_ON", "true");
-    if let (Some(id), [receipt]) = (names::get(properties, names::UNIQ_KEY), receipts) {
-        fields = fields.with("transactionId", id);
-        if let Some(handle) = receipt.recall_handle() {
-            fields = fields.with("recallHandle", recall::written(&handle, id));
-        }
     }
-    Ok(Answer { code, fields, ..Answer::default() })
+}
+
+/// Passes the fields of that response to `write`.
+pub(super) fn with_response_fields<T>(
+    first: &SendReceipt,
+    offset_ids: &str,
+    unique_key: Option<&str>,
+    write: impl FnOnce(&[(&str, &str)]) -> T,
+) -> T {
+    let mut queue = itoa::Buffer::new();
+    let mut offset = itoa::Buffer::new();
+    let fields = [
+        ("msgId", offset_ids),
+        ("queueId", queue.format(first.queue.id)),
+        // A delayed message has no offset yet.
+        ("queueOffset", offset.format(first.offset().unwrap_or(0))),
+        ("MSG_REGION", "DefaultRegion"),
+        ("TRACE_ON", "true"),
+        ("transactionId", unique_key.unwrap_or_default()),
+    ];
+    write(&fields[..fields.len() - usize::from(unique_key.is_none())])
 }
 
 pub(super) async fn batch(call: &Call) -> Answered {
@@ -331,15 +407,20 @@ pub(super) async fn batch(call: &Call) -> Answered {
     let queue = header.queue(call).await?;
     check_broker(call, &queue).await?;
     let mut messages = Vec::new();
-    let (mut rest, born) = (call.body.clone(), header.born()?);
-    while rest.has_remaining() {
+    let born = header.born()?;
+    let mut rest = call.body.clone();
+    while !rest.is_empty() {
         let (body, flag, properties) = next_of_batch(&mut rest)
             .ok_or_else(|| Refusal::new(answer::MESSAGE_ILLEGAL, "the batch is corrupt"))?;
         let properties = std::str::from_utf8(&properties)
             .map_err(|_| Refusal::new(answer::MESSAGE_ILLEGAL, "properties are not valid UTF-8"))?;
         messages.push(with_properties(call, plain(call, &queue, body, (flag, born)), properties)?);
     }
-    let receipts = call.agent().untyped.send_batch(messages).await?;
+    wait_for_turn(call).await?;
+    let may_split = call.body.len() <= CLIENT_BATCH_BYTES_MAX;
+    let accepted = || end_turn(call);
+    let receipts =
+        send_batch_in_turn(&call.agent().untyped, messages, may_split, &accepted).await?;
     sent(call, &receipts, "").await
 }
 
@@ -347,20 +428,20 @@ pub(super) async fn batch(call: &Call) -> Answered {
 pub(crate) fn is_short_send(frame: &Frame) -> bool {
     let header = Header::from_frame(&frame.header);
     matches!(frame.header.code, request::SEND_MESSAGE | request::SEND_MESSAGE_V2)
-        && frame.body.len() + header.properties().len() < SHORT_BODY_BYTES
+        && frame.body.len() + header.properties().len() < COMPRESSED_BYTES_MIN
         && header.flags().is_ok_and(|flags| flags & COMPRESSED == 0)
         && !header.is_batch()
 }
 
 /// Whether a request is a batch that takes less time than handing it to another thread is worth.
 pub(super) fn is_light_batch(call: &Call) -> bool {
-    call.header.code == request::SEND_BATCH_MESSAGE && is_light(call.body.clone())
+    call.header.code == request::SEND_BATCH_MESSAGE && is_light(&call.body)
 }
 
 /// Only what is not a body needs parsing.
-fn is_light(mut batch: Bytes) -> bool {
+pub(super) fn is_light(mut batch: &[u8]) -> bool {
     let bytes = batch.len();
-    let bodies = std::iter::from_fn(|| next_of_batch(&mut batch)).map(|(body, ..)| body.len());
+    let bodies = std::iter::from_fn(|| next_entry(&mut batch)).map(|entry| entry.body.len());
     bytes <= LIGHT_BATCH_BYTES && bytes - bodies.sum::<usize>() <= LARGE_BYTES
 }
 
@@ -382,7 +463,7 @@ async fn half(call: &Call, header: &Header<'_>, mut message: Message) -> Answere
     let unique = names::get(header.properties(), names::UNIQ_KEY);
     let fields = Fields::default()
         .with("msgId", offset_id(place.host, numbers::number(&id, begun.queue(), place.shards)))
-        .with("queueId", header.number::<i32>("e", "queueId")?.max(0))
+        .with("queueId", header.queue_id()?.max(0))
         .with("queueOffset", 0)
         .with("transactionId", unique.unwrap_or_default())
         .with("MSG_REGION", "DefaultRegion")
@@ -426,10 +507,10 @@ mod tests {
 
     #[test]
     fn a_batch_is_light_if_it_is_short_and_mostly_bodies() {
-        assert!(is_light(batch_of(200, 1024, 100)));
-        assert!(!is_light(batch_of(300, 1024, 100)));
-        assert!(!is_light(batch_of(5000, 1, 0)));
-        assert!(!is_light(batch_of(4, 1024, 30_000)));
-        assert!(!is_light(vec![0; 100_000].into()));
+        assert!(is_light(&batch_of(200, 1024, 100)));
+        assert!(!is_light(&batch_of(300, 1024, 100)));
+        assert!(!is_light(&batch_of(5000, 1, 0)));
+        assert!(!is_light(&batch_of(4, 1024, 30_000)));
+        assert!(!is_light(&[0; 100_000]));
     }
 }

@@ -1,0 +1,294 @@
+//! Remoting sends on the fast path and on the general one: records, responses, order and limits.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+use super::gateway_site;
+use super::remoting::topic;
+use super::signatures::{Key, signed, with_signature};
+use crate::access::users::{Guarded, password};
+use ringmq::access::{AccessKey, Action, Rule, UserSpec};
+use ringmq::{Record, TopicSpec};
+use ringmq_tests::random::Random;
+use ringmq_tests::remoting::{Answer, Remoting, gateway_arguments};
+use ringmq_tests::server::{Process, binary};
+use ringmq_tests::site::{Site, read_topic};
+use ringmq_tests::wait::{eventually, until_ok};
+use std::collections::BTreeSet;
+use std::process::Command;
+
+const SEND_LONG: i64 = 10;
+const SEND: i64 = 310;
+const SEND_BATCH: i64 = 320;
+const SYSTEM_BUSY: i64 = 2;
+const MESSAGE_ILLEGAL: i64 = 13;
+const NO_PERMISSION: i64 = 16;
+/// Values of `sysFlag`. That of a committed message changes nothing, but needs the general path.
+const FAST: &str = "0";
+const GENERAL: &str = "8";
+const PROPERTIES: &str = "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}WAIT\u{1}true\u{2}";
+
+fn plain_fields(path: &str) -> [(&str, &str); 6] {
+    [("b", "t"), ("e", "0"), ("f", path), ("g", "1"), ("h", "0"), ("i", PROPERTIES)]
+}
+
+fn batch_entry(body: &[u8], flag: i32, properties: &str) -> Vec<u8> {
+    let numbers = [(22 + body.len() + properties.len()) as i32, 0, 0, flag, body.len() as i32];
+    let numbers = numbers.map(i32::to_be_bytes);
+    let length = (properties.len() as u16).to_be_bytes();
+    [numbers.as_flattened(), body, &length[..], properties.as_bytes()].concat()
+}
+
+fn numbered_body(number: usize, bytes: usize) -> Vec<u8> {
+    [&number.to_be_bytes()[..], &vec![b'x'; bytes - size_of::<usize>()][..]].concat()
+}
+
+/// Asserts that the topic has the numbered bodies below `count`, once each and in order.
+fn assert_numbered(site: &Site, count: usize) {
+    let queues = site.run(async |client| read_topic(&client, "t").await);
+    for (index, record) in queues[&0].iter().enumerate() {
+        assert_eq!(usize::from_be_bytes(*record.body().first_chunk().unwrap()), index);
+    }
+    assert_eq!(queues[&0].len(), count);
+}
+
+fn any_properties(random: &mut Random) -> String {
+    const NAMES: [&str; 9] =
+        ["TAGS", "KEYS", "KEYS", "__SHARDINGKEY", "WAIT", "POP_CK", "RMQ_SYS_ID", "region", ""];
+    const RARE_NAMES: [&str; 4] = ["UNIQ_KEY", "DELAY", "_SYS_MSG_PRIORITY_", "__LITE_TOPIC"];
+    const VALUES: [&str; 8] = ["0", "false", "true", " a  b", "ä😀", "\"\\\n", "x\u{1}y", ""];
+    let number = random.number();
+    let id = match random.below(4) {
+        0 => format!("{number:032X}"),
+        1 => format!("{number:056X}"),
+        2 => format!("01890a5d-ac96-774b-bcce-{:012x}", number >> 16),
+        _ => format!("\"{number}\\"),
+    };
+    let mut entries = Vec::new();
+    for _ in 0..random.below(7) {
+        let names = if random.once_in(20) { &RARE_NAMES[..] } else { &NAMES[..] };
+        entries.push(format!("{}\u{1}{}", random.pick(names), random.pick(&VALUES)));
+    }
+    if random.once_in(20) {
+        let entry = if random.once_in(2) { "KEYS\u{1}k" } else { "p\u{1}v" };
+        entries.extend(vec![entry.to_owned(); *random.pick(&[200, 1_025])]);
+    }
+    entries.insert(random.index(entries.len() + 1), format!("UNIQ_KEY\u{1}{id}"));
+    entries.join("\u{2}") + *random.pick(&["", "\u{2}", "\u{2}rest"])
+}
+
+fn any_body(random: &mut Random) -> Vec<u8> {
+    // Producers compress from 4 096 bytes on.
+    let bytes = if random.once_in(12) { 4_095 + random.index(2) } else { random.index(40) };
+    vec![random.number() as u8; bytes]
+}
+
+/// Sends the request of a seed. The name of its producer group says which it is.
+fn any_send(to: &mut Remoting, key: &Key, seed: u64, path: &str) -> Answer {
+    let random = &mut Random::new(seed);
+    let code = *random.pick(&[SEND, SEND, SEND_LONG, SEND_BATCH]);
+    let is_batch = code == SEND_BATCH || random.once_in(8);
+    let mut body = if is_batch { Vec::new() } else { any_body(random) };
+    if is_batch {
+        for _ in 0..random.below(6) {
+            let flag = random.number() as i32;
+            body.extend(batch_entry(&any_body(random), flag, &any_properties(random)));
+        }
+        body.truncate(body.len().saturating_sub(usize::from(random.once_in(15))));
+    }
+    let group = format!("path-{path}-of-{seed}.");
+    let properties = any_properties(random);
+    let mut mostly = |usual: [&'static str; 2], rare: [&'static str; 2]| {
+        let values = if random.once_in(15) { rare } else { usual };
+        *random.pick(&values)
+    };
+    let fields = [
+        ("a", "producerGroup", group.as_str()),
+        ("b", "topic", mostly(["t", "t"], ["read-only", "hidden"])),
+        ("e", "queueId", mostly(["0", "1"], ["2", "x"])),
+        ("f", "sysFlag", path),
+        ("g", "bornTimestamp", mostly(["1797952413333", "0"], ["-5", ""])),
+        ("h", "flag", mostly(["0", "-7"], ["2147483647", "2147483648"])),
+        ("i", "properties", properties.as_str()),
+        ("m", "batch", if is_batch { "true" } else { "false" }),
+        ("n", "bname", mostly(["a", ""], ["a", "other"])),
+    ];
+    let fields =
+        fields.map(|(short, long, value)| (if code == SEND_LONG { long } else { short }, value));
+    signed(to, key, code, &fields, &body)
+}
+
+/// All of a record except where and when it is stored.
+fn content(it: &Record) -> String {
+    let labels = (it.message_id(), it.id(), it.tag(), it.keys(), it.properties(), it.group());
+    let birth = (it.born_at(), it.born_host(), it.deliver_at());
+    format!("{:?}", (labels, birth, it.flag(), it.flush(), it.stored_bytes(), it.body()))
+}
+
+/// A gateway with access control that logs each request on the general path.
+fn tracing_gateway(cluster: &Guarded) -> Process {
+    let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
+    let flags = ["--access=on", &key, "--send-timeout=30 s"];
+    let mut command = Command::new(binary("ringmq-gateway"));
+    command.args(gateway_arguments(&cluster.site.namesrv(), &flags));
+    command.env("RINGMQ_LOG", "warn,ringmq_gateway_rocketmq::remoting::handlers=trace");
+    Process::try_run("gateway", command).unwrap()
+}
+
+#[test]
+fn both_paths_give_equal_records_and_responses() {
+    let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 400, 5_000);
+    let cluster = Guarded::start();
+    let _broker = cluster.broker("a").start();
+    cluster.first_user();
+    let runtime = cluster.site.runtime();
+    let key: Key = ("shop-key".to_owned(), "shop-secret".to_owned());
+    let root = runtime.block_on(async {
+        let root = until_ok("a login", async || cluster.client("root").await).await;
+        let admin = root.admin();
+        for name in ["t", "read-only", "hidden"] {
+            admin.create_topic(TopicSpec::new(name).queues(2)).await.unwrap();
+        }
+        let user = UserSpec::new("shop")
+            .password(password("shop"))
+            .rule(Rule::allow([Action::Publish]).topics("t"))
+            .rule(Rule::allow([Action::Subscribe]).topics("read-only"));
+        admin.create_user(user).await.unwrap();
+        let access_key = AccessKey::new(key.0.clone(), key.1.clone());
+        admin.create_access_key("shop", &access_key).await.unwrap();
+        root
+    });
+    let mut gateway = tracing_gateway(&cluster);
+    let mut broker = Remoting::connect(gateway.address()).of_topic("t");
+    eventually("the user may send", || {
+        signed(&mut broker, &key, SEND, &plain_fields(FAST), b"").code == 0
+    });
+    let both = |seed| [GENERAL, FAST].map(|path| any_send(&mut broker, &key, seed, path));
+    let responses: Vec<[Answer; 2]> = (0..seeds).map(both).collect();
+    for (code, body) in [(SEND, b"1".to_vec()), (SEND_BATCH, batch_entry(b"1", 0, PROPERTIES))] {
+        let send = |fields: &[(&str, &str)]| broker.call(code, fields, &body);
+        let altered = with_signature(&key, &plain_fields(FAST), b"another body", send);
+        assert_eq!(altered.code, NO_PERMISSION);
+        assert_eq!(broker.call(code, &plain_fields(FAST), &body).code, NO_PERMISSION);
+    }
+
+    let log = gateway.end();
+    let shards = runtime.block_on(root.admin().brokers()).unwrap()[0].shards;
+    let queues = runtime.block_on(read_topic(&root, "t"));
+    let mut stored = 1;
+    let mut outcome = |mut response: Answer| {
+        let Some(ids) = response.fields.remove("msgId") else { return (response, Vec::new()) };
+        let queue = &queues[&(response.number("queueId") as u32)];
+        let first = response.number("queueOffset") as usize;
+        response.fields.remove("queueOffset");
+        let mut records = Vec::new();
+        for (index, id) in ids.as_str().unwrap().split(',').enumerate() {
+            let record = &queue[first + index];
+            let (address, number) = id.split_at(16);
+            assert_eq!(number, format!("{:016X}", record.stored_id().number(shards)));
+            records.push((address.to_owned(), content(record)));
+        }
+        stored += records.len();
+        (response, records)
+    };
+    let general_sends: BTreeSet<&str> =
+        log.split("\"path-").filter_map(|rest| rest.split('.').next()).collect();
+    // Of refusals by the broker, single messages and batches.
+    let mut fast_counts = [0; 3];
+    for (seed, [general, fast]) in responses.into_iter().enumerate() {
+        let fast = outcome(fast);
+        assert_eq!(fast, outcome(general), "seed {seed}");
+        let is_general = |path: &str| general_sends.contains(format!("{path}-of-{seed}").as_str());
+        assert!(is_general(GENERAL), "seed {seed}");
+        fast_counts[fast.1.len().min(2)] += u64::from(!is_general(FAST));
+    }
+    assert_eq!(queues.values().map(Vec::len).sum::<usize>(), stored, "nothing else is stored");
+    let [refused, singles, batches] = fast_counts;
+    assert!(refused > 0 && singles > seeds / 4 && batches > seeds / 40, "{fast_counts:?}");
+}
+
+#[test]
+fn the_sends_of_a_connection_to_a_queue_are_stored_in_order_on_any_path() {
+    let site = gateway_site(&["--send-timeout=60 s"]);
+    let mut broker = topic(&site, "t", 1);
+    let mut random = Random::new(1);
+    let mut count = 0;
+    for _ in 0..40 {
+        let mut frames = Vec::new();
+        broker.send_one_way(SEND, &plain_fields(FAST), &numbered_body(count, 8));
+        count += 1;
+        for _ in 0..25 {
+            let bytes = if random.once_in(10) { *random.pick(&[5_000, 100_000]) } else { 8 };
+            let fields = plain_fields(if random.once_in(10) { GENERAL } else { FAST });
+            let body = numbered_body(count, bytes);
+            frames.push(match random.once_in(4) {
+                true => broker.request(SEND_BATCH, &fields, &batch_entry(&body, 0, PROPERTIES)),
+                false => broker.request(SEND, &fields, &body),
+            });
+            count += 1;
+        }
+        // The second burst begins on the fast path.
+        for burst in [&frames[..5], &frames[5..]] {
+            broker.send_raw(&burst.concat());
+            burst.iter().for_each(|_| assert_eq!(broker.read().unwrap().1.code, 0));
+        }
+    }
+    assert_numbered(&site, count);
+}
+
+#[test]
+fn fast_sends_count_as_requests_and_outlive_their_connection() {
+    let site = gateway_site(&["--send-timeout=60 s", "--requests-max=3"]);
+    let mut broker = topic(&site, "t", 1);
+    let fields = plain_fields(FAST);
+    assert_eq!(broker.call(SEND, &fields, &numbered_body(0, 8)).code, 0);
+    site.broker().freeze();
+    (1..=3).for_each(|number| broker.send(SEND, &fields, &numbered_body(number, 8)));
+    assert_eq!(broker.call(SEND, &fields, b"one too many").code, SYSTEM_BUSY);
+    broker.end();
+    assert!(broker.read().is_none());
+    site.broker().thaw();
+    let mut broker = super::remoting::connect(&site).of_topic("t");
+    assert_eq!(broker.call(SEND, &fields, &numbered_body(4, 8)).code, 0);
+    assert_numbered(&site, 5);
+}
+
+#[test]
+fn a_fast_send_that_timed_out_is_not_sent_again() {
+    let site = gateway_site(&["--send-timeout=2 s"]);
+    let mut broker = topic(&site, "t", 1);
+    let fields = plain_fields(FAST);
+    eventually("the route is known", || broker.call(SEND, &fields, b"first").code == 0);
+    site.broker().freeze();
+    let unknown = broker.call(SEND, &fields, b"late");
+    site.broker().thaw();
+    assert!(unknown.code == 1 && unknown.remark.contains("may be stored"), "{unknown:?}");
+    eventually("the broker is back", || broker.call(SEND, &fields, b"last").code == 0);
+    let queues = site.run(async |client| read_topic(&client, "t").await);
+    assert!(queues[&0].iter().filter(|record| record.body() == b"late").count() <= 1);
+}
+
+#[test]
+fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &["--segment-bytes=16 MiB"]);
+    let site = site.with_gateway(&["--send-timeout=60 s"]);
+    let mut broker = topic(&site, "t", 1);
+    let fields = plain_fields(FAST);
+    let batch = |first: usize, messages: usize, bytes: usize| {
+        let entry = |number| batch_entry(&numbered_body(number, bytes), 0, PROPERTIES);
+        (first..first + messages).map(entry).collect::<Vec<_>>().concat()
+    };
+    let mut count = 0;
+    // The second has exactly 4 MiB.
+    for (messages, bytes) in [(16_000, 20), (4_096, 950)] {
+        let sent = broker.call(SEND_BATCH, &fields, &batch(count, messages, bytes));
+        assert_eq!((sent.code, sent.remark.as_str()), (0, ""));
+        assert_eq!(sent.number("queueOffset"), count as u64);
+        assert_eq!(sent.fields["msgId"].as_str().unwrap().split(',').count(), messages);
+        count += messages;
+    }
+    let invalid = batch_entry(b"", 0, &"p\u{1}v\u{2}".repeat(1_025));
+    for refused in [batch(0, 4_097, 950), [batch(0, 4_000, 950), invalid].concat()] {
+        assert_eq!(broker.call(SEND_BATCH, &fields, &refused).code, MESSAGE_ILLEGAL);
+    }
+    assert_numbered(&site, count);
+}
