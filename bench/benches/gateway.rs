@@ -6,6 +6,9 @@
 //!
 //! The counted process has the gateway, and a client that repeats one frame. The broker is real, and
 //! runs in the process that counts. Messages have a body of 1 KiB, a key and a tag.
+//!
+//! A send has the header that the Java client 5.3.3 wrote on a host with IPv6. Its unique key has 56
+//! digits, and is hashed with SHA-1. With IPv4 it has 32, which are the message id.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is the benchmark's.
 
 #[path = "../../broker/core/benches/counting/mod.rs"]
@@ -27,13 +30,16 @@ const COUNTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/gateway.txt");
 /// Requests of the shorter count.
 const REQUESTS: usize = 400;
 const BATCH: usize = 100;
+const IN_FLIGHT: usize = 32;
+const PIPELINED: &str = "send, 32 in flight";
 const PULLED: usize = 32;
 /// With the messages of one request. The pull reads the first messages that were sent, so it runs
 /// while the broker has them in memory.
-const PATHS: [(&str, usize); 3] = [("send", 1), ("pull", PULLED), ("batch", BATCH)];
+const PATHS: [(&str, usize); 5] =
+    [("send", 1), ("pull", PULLED), ("batch", BATCH), ("send, IPv4", 1), (PIPELINED, IN_FLIGHT)];
 const BODY: [u8; 1024] = [7; 1024];
-const PROPERTIES: &str = "KEYS\u{1}order-1\u{2}UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}\
-                          WAIT\u{1}true\u{2}TAGS\u{1}paid\u{2}";
+/// Sends `hello` to queue 0 of the topic `T` on `broker-a`.
+const CAPTURED: &[u8] = include_bytes!("../../gateway/rocketmq/tests/frames/send-5.3.3.bin");
 
 fn main() -> ExitCode {
     // With one thread, tasks take turns in the same way each time.
@@ -42,7 +48,7 @@ fn main() -> ExitCode {
     if let [run, path, requests, namesrv] = args.as_slice()
         && run == "run"
     {
-        runtime.block_on(serve(request(path), requests.parse().unwrap(), namesrv));
+        runtime.block_on(serve(path, requests.parse().unwrap(), namesrv));
         return ExitCode::SUCCESS;
     }
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -62,7 +68,7 @@ fn main() -> ExitCode {
     runtime.block_on(async {
         create_topic(&namesrv).await;
         // The first gateway of a cluster stores its ports.
-        serve(request("send"), 1, &namesrv).await;
+        serve("send", 1, &namesrv).await;
     });
     let counted = PATHS.into_iter().map(|(path, messages)| {
         let count = |times: usize| counting::count(&["run", path, &times.to_string(), &namesrv]);
@@ -79,11 +85,13 @@ async fn create_topic(namesrv: &str) {
         assert!(begun.elapsed() < Duration::from_secs(60), "the broker does not register");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    client.admin().create_topic(TopicSpec::new("orders")).await.unwrap();
+    client.admin().create_topic(TopicSpec::new("T")).await.unwrap();
 }
 
-/// Starts a gateway, and sends it a frame several times.
-async fn serve(frame: Vec<u8>, times: usize, namesrv: &str) {
+/// Starts a gateway, and sends it the requests of a path several times.
+async fn serve(path: &str, times: usize, namesrv: &str) {
+    let frames = request(path);
+    let in_flight = if path == PIPELINED { IN_FLIGHT } else { 1 };
     let flags = format!(
         "gateway --listen=127.0.0.1:0 --broker-port=0 --grpc-port=any --mqtt-port=any \
          --amqp-port=any --http-listen=off --namesrv={namesrv}"
@@ -94,8 +102,10 @@ async fn serve(frame: Vec<u8>, times: usize, namesrv: &str) {
     let mut stream = TcpStream::connect(gateway.address()).unwrap();
     let repeat = move || {
         let (mut length, mut response) = ([0; 4], Vec::new());
-        for _ in 0..times {
-            stream.write_all(&frame).unwrap();
+        for index in 0..times * in_flight {
+            if index % in_flight == 0 {
+                stream.write_all(&frames).unwrap();
+            }
             stream.read_exact(&mut length).unwrap();
             response.resize(u32::from_be_bytes(length) as usize, 0);
             stream.read_exact(&mut response).unwrap();
@@ -108,40 +118,47 @@ async fn serve(frame: Vec<u8>, times: usize, namesrv: &str) {
 }
 
 fn request(path: &str) -> Vec<u8> {
-    let send = json!({
-        "a": "shop", "b": "orders", "c": "TBW102", "d": "4", "e": "0", "f": "0", "g": "1797952413333",
-        "h": "0", "i": PROPERTIES, "j": "0", "k": "false", "m": (path == "batch").to_string(),
-    });
+    let send = std::str::from_utf8(&CAPTURED[8..CAPTURED.len() - "hello".len()]).unwrap();
+    let to_queue = |queue: usize| send.replace(r#""e":"0""#, &format!(r#""e":"{queue}""#));
     let pull = json!({
-        "consumerGroup": "billing", "topic": "orders", "queueId": "0", "queueOffset": "0",
+        "consumerGroup": "billing", "topic": "T", "queueId": "0", "queueOffset": "0",
         "maxMsgNums": PULLED.to_string(), "sysFlag": "6", "commitOffset": "0", "subscription": "*",
         "suspendTimeoutMillis": "15000", "subVersion": "0", "expressionType": "TAG",
     });
     match path {
-        "send" => frame(310, &send, &BODY),
-        "batch" => frame(320, &send, &message_of_batch().repeat(BATCH)),
-        _ => frame(11, &pull, &[]),
+        "send" => frame(send, &BODY),
+        "send, IPv4" => frame(&send.replace("FD000000000000000000000000000002", "7F000001"), &BODY),
+        PIPELINED => (0..IN_FLIGHT).flat_map(|index| frame(&to_queue(index % 8), &BODY)).collect(),
+        "batch" => {
+            let mut header: Value = serde_json::from_str(send).unwrap();
+            header["code"] = 320.into();
+            header["extFields"]["m"] = "true".into();
+            let message = message_of_batch(header["extFields"]["i"].as_str().unwrap());
+            frame(&header.to_string(), &message.repeat(BATCH))
+        }
+        _ => {
+            let header = json!({
+                "code": 11, "extFields": pull, "flag": 0, "language": "JAVA", "opaque": 1,
+                "serializeTypeCurrentRPC": "JSON", "version": 479,
+            });
+            frame(&header.to_string(), &[])
+        }
     }
 }
 
-fn message_of_batch() -> Vec<u8> {
+fn message_of_batch(properties: &str) -> Vec<u8> {
     let mut message = Vec::new();
     // Its length, magic number, checksum, flag, and the length of the body.
-    for number in [22 + BODY.len() + PROPERTIES.len(), 0, 0, 0, BODY.len()] {
+    for number in [22 + BODY.len() + properties.len(), 0, 0, 0, BODY.len()] {
         message.put_u32(number as u32);
     }
     message.put_slice(&BODY);
-    message.put_u16(PROPERTIES.len() as u16);
-    message.put_slice(PROPERTIES.as_bytes());
+    message.put_u16(properties.len() as u16);
+    message.put_slice(properties.as_bytes());
     message
 }
 
-fn frame(code: u32, fields: &Value, body: &[u8]) -> Vec<u8> {
-    let header = json!({
-        "code": code, "extFields": fields, "flag": 0, "language": "JAVA", "opaque": 1,
-        "serializeTypeCurrentRPC": "JSON", "version": 479,
-    });
-    let header = header.to_string();
+fn frame(header: &str, body: &[u8]) -> Vec<u8> {
     let lengths = [4 + header.len() + body.len(), header.len()].map(|it| (it as u32).to_be_bytes());
     [lengths.as_flattened(), header.as_bytes(), body].concat()
 }
