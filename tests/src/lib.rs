@@ -17,6 +17,7 @@ pub mod faulty;
 pub mod grpc;
 pub mod hand_over;
 pub mod member;
+pub mod mirror;
 #[path = "../sim/src/modules.rs"]
 pub mod modules;
 pub mod mqtt;

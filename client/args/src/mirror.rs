@@ -44,17 +44,20 @@ pub struct Mirror {
 pub enum MirrorVerb {
     /// Compare both clusters; exit with 0 only if the next step is safe
     ///
-    /// Compares the ID and body of every message, the offsets of every group, and what is still pending in the
-    /// source. It changes nothing.
+    /// Compares the ID and body of every message, and the offsets of every group. Reports each place where the source
+    /// can hold any as copied, empty, left behind or cannot tell. It changes nothing.
     Check {
         /// Name servers of the RocketMQ cluster: host:port, separated by `;`
         from: String,
         /// The step that you are about to take
         #[arg(long, value_enum, default_value_t = MirrorStep::Stop, value_name = "STEP")]
         before: MirrorStep,
-        /// How long to wait for the step to become safe
-        #[arg(long, value_parser = values::duration, value_name = "TIME", default_value = "30s")]
-        wait: Duration,
+        /// How long to wait for the step to become safe [default: 30s, plus a check-back round of RocketMQ 4.x]
+        #[arg(long, value_parser = values::duration, value_name = "TIME")]
+        wait: Option<Duration>,
+        /// Accept the loss of what the mirror cannot copy from these places, as the check names them
+        #[arg(long, value_delimiter = ',', value_name = "PLACE,...")]
+        accept: Vec<String>,
     },
 }
 

@@ -43,4 +43,4 @@ pub mod tls;
 pub mod users;
 
 pub use cluster::{Base, NAME, Secrets};
-pub use config::{Config, MqttOrder};
+pub use config::{Config, DelayLevels, MqttOrder};

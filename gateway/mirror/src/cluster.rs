@@ -4,36 +4,20 @@
 
 use super::errors::{code_of, is_permanent};
 use super::source::{Link, Servers};
+use super::system;
 use anyhow::anyhow;
 use futures_util::future::join_all;
 use ringmq::Queue;
 use ringmq_gateway_rocketmq::codec::codes::{answer, request};
 use ringmq_gateway_rocketmq::codec::configs::GroupConfig;
 use ringmq_gateway_rocketmq::codec::fields::Fields;
+use ringmq_schema::names::check_group;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Topics that every RocketMQ cluster has, beside one for its name and for each broker's.
-const SYSTEM_TOPICS: [&str; 7] = [
-    "TBW102",
-    "SCHEDULE_TOPIC_XXXX",
-    "OFFSET_MOVED_EVENT",
-    "SELF_TEST_TOPIC",
-    "TRANS_CHECK_MAX_TIME_TOPIC",
-    "DefaultHeartBeatSyncerTopic",
-    "CHECKPOINT_TOPIC",
-];
-/// Retries and dead letters begin with `%`, and are copied with their groups.
-const SYSTEM_TOPIC_PREFIXES: [&str; 4] = ["%", "RMQ_SYS_", "rmq_sys_", "$"];
-const SYSTEM_GROUPS: [&str; 4] = [
-    "TOOLS_CONSUMER",
-    "FILTERSRV_CONSUMER",
-    "SELF_TEST_C_GROUP",
-    "CID_DefaultHeartBeatSyncerTopic",
-];
-const SYSTEM_GROUP_PREFIXES: [&str; 2] = ["CID_ONS", "CID_RMQ_SYS_"];
-/// Every broker has this topic with 1 024 queues. It counts once it has messages.
+/// Every broker has this topic with 1 024 queues.
 const BENCHMARK: &str = "BenchmarkTest";
 /// Bits of a topic's permission.
 const READABLE: u32 = 4;
@@ -60,7 +44,9 @@ impl TopicConfig {
 pub(super) struct Definitions {
     pub(super) topics: BTreeMap<String, TopicConfig>,
     pub(super) groups: BTreeMap<String, GroupConfig>,
-    uses_benchmark: bool,
+    pub(super) static_topics: BTreeSet<String>,
+    /// Those of [`Broker::builtin_topics`] that have had a message.
+    used_builtins: BTreeSet<String>,
 }
 
 /// A master with its slaves.
@@ -96,6 +82,8 @@ struct BrokerData {
 #[serde(rename_all = "camelCase")]
 struct Topics {
     topic_config_table: BTreeMap<String, TopicConfig>,
+    #[serde(default)]
+    topic_queue_mapping_detail_map: BTreeMap<String, IgnoredAny>,
 }
 
 #[derive(Deserialize)]
@@ -105,6 +93,11 @@ struct Groups {
 }
 
 impl Broker {
+    /// Topics that a broker creates by itself, and that users can send to. One is copied once it has a message.
+    pub(super) fn builtin_topics(&self) -> [&str; 3] {
+        [BENCHMARK, &self.name, &self.cluster]
+    }
+
     /// The readable queues of a topic.
     pub(super) fn queues(&self, topic: &str) -> Vec<Queue> {
         let config = self.has.topics.get(topic).filter(|config| config.is_readable());
@@ -150,13 +143,10 @@ impl Cluster {
     /// The topics that are named and exist; if none is named, all that users created.
     pub(super) fn topics(&self, named: &[String]) -> BTreeSet<&str> {
         let is_own = |topic: &str| {
-            SYSTEM_TOPICS.contains(&topic)
-                || SYSTEM_TOPIC_PREFIXES.iter().any(|prefix| topic.starts_with(prefix))
-                || topic == BENCHMARK && !self.brokers.values().any(|on| on.has.uses_benchmark)
-                || self.brokers.values().any(|on| {
-                    topic == on.name
-                        || topic.strip_suffix("_REPLY_TOPIC").unwrap_or(topic) == on.cluster
-                })
+            let brokers = || self.brokers.values();
+            brokers().any(|on| {
+                system::is_topic(topic, &on.cluster) || on.builtin_topics().contains(&topic)
+            }) && !brokers().any(|on| on.has.used_builtins.contains(topic))
         };
         let is_chosen = |topic: &&str| match named {
             [] => !is_own(topic),
@@ -181,15 +171,13 @@ impl Cluster {
             .filter_map(move |broker| Some((broker, broker.has.topics.get(topic)?)))
     }
 
-    /// The groups of users, as the first broker that has one sets it. `own` is the mirror's.
+    /// The groups of users whose names are valid here, as the first broker that has one sets it. `own` is the mirror's.
     pub(super) fn groups(&self, own: &str) -> BTreeMap<&str, &GroupConfig> {
         let all = self.brokers.values().rev().flat_map(|broker| &broker.has.groups);
-        let is_system = |name: &str| {
-            SYSTEM_GROUPS.contains(&name)
-                || SYSTEM_GROUP_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
-        };
         all.map(|(name, config)| (&**name, config))
-            .filter(|(name, _)| *name != own && !is_system(name))
+            .filter(|(name, _)| {
+                *name != own && !system::is_group(name) && check_group(name).is_ok()
+            })
             .collect()
     }
 }
@@ -229,19 +217,24 @@ async fn listed(servers: &Servers) -> anyhow::Result<BTreeMap<String, BrokerData
 
 async fn definitions(broker: &Broker, servers: &Servers) -> anyhow::Result<Definitions> {
     let link = broker.link(servers).await?;
-    let topics = link.json::<Topics>(request::GET_ALL_TOPIC_CONFIG).await?.topic_config_table;
+    let listed = link.json::<Topics>(request::GET_ALL_TOPIC_CONFIG).await?;
+    let topics = listed.topic_config_table;
+    let static_topics = listed.topic_queue_mapping_detail_map.into_keys().collect();
     let groups = link.json::<Groups>(request::GET_ALL_GROUPS).await?.subscription_group_table;
-    let uses_benchmark = broker.has.uses_benchmark
-        || topics.contains_key(BENCHMARK) && {
-            let fields = Fields::default().with("topic", BENCHMARK);
-            let stats = link.ask(request::GET_TOPIC_STATS, fields, &[]).await?;
-            // Its keys are objects, so this is no JSON.
-            String::from_utf8_lossy(&stats.body)
-                .split("\"maxOffset\":")
-                .skip(1)
-                .any(|rest| !rest.starts_with('0'))
-        };
-    Ok(Definitions { topics, groups, uses_benchmark })
+    let mut used_builtins = broker.has.used_builtins.clone();
+    for topic in broker.builtin_topics() {
+        if !topics.contains_key(topic) || used_builtins.contains(topic) {
+            continue;
+        }
+        let fields = Fields::default().with("topic", topic);
+        let stats = link.ask(request::GET_TOPIC_STATS, fields, &[]).await?;
+        // Its keys are objects, so this is no JSON.
+        let stats = String::from_utf8_lossy(&stats.body);
+        if stats.split("\"maxOffset\":").skip(1).any(|rest| !rest.starts_with('0')) {
+            used_builtins.insert(topic.to_owned());
+        }
+    }
+    Ok(Definitions { topics, groups, static_topics, used_builtins })
 }
 
 #[cfg(test)]

@@ -194,6 +194,7 @@ impl Delayed<'_> {
                     );
                 }
                 tracing::warn!("{text}");
+                self.cx.ledger.put(Key::SkippedDelayed(due), &true).await?;
                 self.board.count(&from.topic, |of| of.missed += 1);
             }
         }

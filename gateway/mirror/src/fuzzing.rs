@@ -6,7 +6,5 @@ use bytes::Bytes;
 
 /// Reads all stored messages.
 pub fn read_messages(bytes: &[u8]) -> Result<(), String> {
-    let mut input = Bytes::copy_from_slice(bytes);
-    while records::take(&mut input)?.is_some() {}
-    Ok(())
+    records::messages(Bytes::copy_from_slice(bytes)).map(drop)
 }

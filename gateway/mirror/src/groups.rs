@@ -15,10 +15,13 @@ use super::targets::TargetKind;
 use futures_util::{StreamExt, stream};
 use ringmq::{ErrorKind, GroupSettings, GroupSpec, Queue, SeekTo};
 use ringmq_gateway_rocketmq::codec::configs::GroupConfig;
+use ringmq_schema::names::check_group;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 /// Offsets that are translated at the same time.
 const AT_ONCE: usize = 16;
+/// Ends the ledger's entry of an orderly group.
+const ORDERLY: &str = " orderly";
 
 /// The offsets on each broker of the source that has responded.
 pub(super) type AllOffsets<'a> = BTreeMap<&'a str, &'a Offsets>;
@@ -75,6 +78,8 @@ pub(super) struct Groups {
     settings: HashMap<String, GroupSettings>,
     /// By group and source queue: the offset there as it was translated in this run, and the ranges of orphans then.
     translated: HashMap<(String, Queue), (u64, usize)>,
+    /// The invalid names that this run has logged.
+    skipped: HashSet<String>,
 }
 
 impl Groups {
@@ -92,6 +97,15 @@ impl Groups {
         offsets: &AllOffsets<'_>,
     ) -> anyhow::Result<()> {
         let (cluster, mut errors, mut changed) = (cx.cluster(), Errors::default(), Vec::new());
+        for group in cluster.brokers.values().flat_map(|broker| broker.has.groups.keys()) {
+            if let Err(error) = check_group(group)
+                && self.skipped.insert(group.clone())
+            {
+                tracing::warn!(
+                    "group {group:?} is not copied: {error}. Its consumers need another group here"
+                );
+            }
+        }
         let configs = cluster.groups(&cx.options.source.group);
         for (group, topics) in consumed(cx, &cluster, offsets) {
             if errors.note(self.copy_settings(cx, configs[group]).await).is_none() {
@@ -145,7 +159,8 @@ impl Groups {
             return Ok(());
         }
         // Operators disable a group in the source to stop its old consumers, so that is copied only once.
-        let summary = format!("{} {:?}", wanted.max_attempts, wanted.retry);
+        let retries = format!("{} {:?}", wanted.max_attempts, wanted.retry);
+        let summary = format!("{retries}{}", if wanted.orderly { ORDERLY } else { "" });
         let known = cx.ledger.get::<String>(Key::Group(name))?;
         match cx.admin.describe_group(name).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -155,9 +170,15 @@ impl Groups {
                 let settings = described?.settings;
                 let GroupSettings { max_attempts, retry, .. } = GroupSettings::default();
                 let has_defaults = settings.max_attempts == max_attempts && settings.retry == retry;
-                if known.as_ref().map_or(has_defaults, |known| *known != summary) {
+                if known
+                    .as_ref()
+                    .map_or(has_defaults, |known| known.trim_end_matches(ORDERLY) != retries)
+                {
                     let spec = GroupSpec::new(name).max_attempts(wanted.max_attempts);
                     cx.admin.update_group(spec.retry(wanted.retry.clone())).await?;
+                }
+                if known.as_ref().is_some_and(|known| known.ends_with(ORDERLY)) != wanted.orderly {
+                    cx.admin.update_group(GroupSpec::new(name).orderly(wanted.orderly)).await?;
                 }
             }
         }

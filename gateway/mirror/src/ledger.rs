@@ -6,6 +6,7 @@
 //!   copied again.
 
 use super::targets::Target;
+use super::waiting::Due;
 use anyhow::Context;
 use ringmq::{Client, Queue};
 use ringmq_gateway_base::compacted::Table;
@@ -75,6 +76,8 @@ pub(super) enum Key<'a> {
     Retry(&'a str, &'a str, u32),
     /// A dead letter, by its queue, its offset and when it was stored.
     Letter(&'a Queue, u64, u64),
+    /// A waiting delayed message was skipped as invalid.
+    SkippedDelayed(&'a Due),
 }
 
 impl Key<'_> {
@@ -90,6 +93,9 @@ impl Key<'_> {
             // An ID can be any text, of any length.
             Key::Retry(group, id, attempts) => {
                 format!("retry/{group}/{}/{attempts}", ringmq::MessageId::of(id))
+            }
+            Key::SkippedDelayed(Due { at_ms, topic, id }) => {
+                format!("delayed/{topic}/{}/{at_ms}", ringmq::MessageId::of(id))
             }
             Key::Letter(queue, offset, stored_ms) => {
                 format!("letter/{}/{offset}/{stored_ms}", of(queue))

@@ -11,10 +11,10 @@
 //!
 //! | | |
 //! |---|---|
-//! | `source`, `requests`, `gather`, `records`, `cluster`, `waiting`, `failures` | read the source |
+//! | `source`, `requests`, `gather`, `records`, `system`, `cluster`, `waiting`, `failures` | read the source |
 //! | `ledger`, `copies`, `targets` | read what has been copied |
 //! | `topics`, `copying`, `groups`, `delayed`, `handover` | copy; `tasks` runs them |
-//! | `check` | compares both clusters |
+//! | `check` | compares both clusters; `check/places` lists where the source can hold anything |
 
 mod check;
 mod cluster;
@@ -33,12 +33,15 @@ mod progress;
 mod records;
 mod requests;
 mod source;
+mod system;
 mod targets;
 mod tasks;
 mod topics;
 mod waiting;
 
-pub use check::{Comparison, Finding, GroupComparison, Step, TopicComparison};
+pub use check::{
+    Comparison, Finding, GroupComparison, SourcePlace, Step, TopicComparison, Verdict,
+};
 pub use progress::{Board, Progress};
 pub use source::Source;
 
@@ -79,12 +82,14 @@ impl Mirror {
     }
 
     /// Compares both clusters until it is safe to take the step, or `wait` is over. Changes nothing.
+    /// What the mirror cannot copy from the `accepted` places blocks no step.
     pub fn check<'a>(
         &'a self,
         client: &'a Client,
         step: Step,
-        wait: Duration,
+        wait: Option<Duration>,
+        accepted: &'a [SourcePlace],
     ) -> LocalBoxFuture<'a, anyhow::Result<Comparison>> {
-        check::run(self, client, step, wait).boxed_local()
+        check::run(self, client, step, wait, accepted).boxed_local()
     }
 }

@@ -5,9 +5,11 @@
 use bytes::{Buf, Bytes};
 use ringmq::gateway::lenient;
 use ringmq::{Flush, Message, Queue, Record};
+use ringmq_gateway_rocketmq::codec::batch::next_of_batch;
 use ringmq_gateway_rocketmq::codec::compressed::unpack;
 use ringmq_gateway_rocketmq::codec::properties as names;
 use ringmq_gateway_rocketmq::codec::stored::MIRRORED;
+use ringmq_schema::names::check_topic;
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, UNIX_EPOCH};
@@ -18,6 +20,8 @@ const MAGIC_LONG_TOPIC: u32 = 0xDAA3_20AB;
 /// The host of the producer, or of the broker, is an IPv6 address.
 const BORN_IPV6: i32 = 16;
 const STORE_IPV6: i32 = 32;
+/// With both flags, the body is a batch that consumers unpack. Topics with `queue.type=BatchCQ` have such records.
+const INNER_BATCH: i32 = 64 | 128;
 
 /// Properties of a message that RocketMQ holds back: where it goes, and when a timer is due.
 pub(super) const REAL_TOPIC: &str = "REAL_TOPIC";
@@ -41,8 +45,20 @@ pub(crate) struct Original {
     properties: String,
 }
 
+/// Reads all records, as the messages that a consumer gets.
+pub(super) fn messages(mut input: Bytes) -> Result<Vec<Original>, String> {
+    let mut all = Vec::new();
+    while let Some(record) = take(&mut input)? {
+        match record.inner_messages() {
+            Some(inner) => all.extend(inner),
+            None => all.push(record),
+        }
+    }
+    Ok(all)
+}
+
 /// Takes the next record. `None`: there is none.
-pub(crate) fn take(input: &mut Bytes) -> Result<Option<Original>, String> {
+fn take(input: &mut Bytes) -> Result<Option<Original>, String> {
     if input.is_empty() {
         return Ok(None);
     }
@@ -117,6 +133,33 @@ fn host(record: &mut Bytes, is_ipv6: bool) -> Option<SocketAddr> {
 }
 
 impl Original {
+    fn is_batch(&self) -> bool {
+        self.flags & INNER_BATCH == INNER_BATCH
+    }
+
+    /// `None`: it is no valid batch with an offset for each message.
+    fn inner_messages(&self) -> Option<Vec<Original>> {
+        // If one message of a batch fails, RocketMQ stores the whole batch again, at one offset.
+        if !self.is_batch() || self.attempts > 0 || check_topic(&self.topic).is_err() {
+            return None;
+        }
+        let mut rest = self.body.clone();
+        let mut inner = Vec::new();
+        while !rest.is_empty() {
+            let (body, flag, properties) = next_of_batch(&mut rest)?;
+            inner.push(Original {
+                offset: self.offset.checked_add(inner.len() as u64)?,
+                flag,
+                flags: 0,
+                body,
+                topic: self.topic.clone(),
+                properties: String::from_utf8(properties.into()).ok()?,
+                ..*self
+            });
+        }
+        Some(inner)
+    }
+
     /// About as much as it takes in a batch.
     pub(super) fn bytes(&self) -> usize {
         self.body.len() + self.properties.len() + 256
@@ -152,6 +195,9 @@ impl Original {
 
     /// The same message for a queue of this cluster, without a delay and without these properties.
     pub(super) fn copy(&self, to: &Queue, without: &[&str]) -> Result<Message, String> {
+        if self.is_batch() {
+            return Err("it is a batch that cannot be unpacked".to_owned());
+        }
         let body = unpack(self.flags, self.body.clone())?;
         let born = UNIX_EPOCH + Duration::from_millis(self.born_ms.max(0) as u64);
         let mut message = lenient(Message::new(to.topic.clone(), body))

@@ -1,14 +1,16 @@
 //! What the mirror asks a broker of RocketMQ. None of it changes a message or an offset there.
 
+use super::errors::code_of;
 use super::records::{self, Original};
 use super::source::Link;
+use super::system::CLIENT_PRODUCER_GROUP;
 use anyhow::{Context, anyhow};
 use ringmq::Queue;
 use ringmq_gateway_rocketmq::codec::codes::{answer, request};
 use ringmq_gateway_rocketmq::codec::fields::Fields;
 use ringmq_gateway_rocketmq::codec::frame::Frame;
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -19,6 +21,8 @@ const HAS_FILTER: u32 = 4;
 const WAIT_MS: u64 = 15_000;
 /// Messages of one pull. RocketMQ returns at most 32 unless it is set otherwise.
 pub(super) const MOST: u32 = 1024;
+/// The number of 4.9.4. Earlier releases may never respond to a request that they do not know.
+const VERSION_4_9_4: i32 = 401;
 
 /// The response to a pull.
 #[derive(Debug)]
@@ -36,6 +40,42 @@ pub(super) struct Offsets {
 }
 
 impl Offsets {
+    /// Reads a gateway's statistics of all groups.
+    fn of_gateway(body: &[u8]) -> serde_json::Result<Offsets> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct BrokerStats {
+            consume_stats_list: Vec<BTreeMap<String, Vec<TopicStats>>>,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct TopicStats {
+            offset_table: Vec<QueueStats>,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct QueueStats {
+            topic: String,
+            queue_id: u32,
+            consumer_offset: i64,
+        }
+        // The keys of a table are objects. Merged with their values, they are a list of JSON.
+        let text = String::from_utf8_lossy(body)
+            .replace(":{{", ":[{")
+            .replace("}:{", ",")
+            .replace("}}}", "}]}");
+        let stats: BrokerStats = serde_json::from_str(&text)?;
+        let mut offsets = Offsets::default();
+        for (group, topics) in stats.consume_stats_list.into_iter().flatten() {
+            for queue in topics.into_iter().flat_map(|topic| topic.offset_table) {
+                let queues =
+                    offsets.offset_table.entry(format!("{}@{group}", queue.topic)).or_default();
+                queues.insert(queue.queue_id, queue.consumer_offset);
+            }
+        }
+        Ok(offsets)
+    }
+
     pub(super) fn get(&self, group: &str, queue: &Queue) -> Option<u64> {
         let offset = self.offset_table.get(&format!("{}@{group}", queue.topic))?.get(&queue.id)?;
         u64::try_from(*offset).ok()
@@ -58,8 +98,106 @@ impl Link {
         read.with_context(|| format!("the response of {} to request {code}", self.address))
     }
 
+    /// `None`: the server does not know the request.
+    async fn json_if_supported<T: DeserializeOwned>(&self, code: i32) -> anyhow::Result<Option<T>> {
+        match self.json(code).await {
+            Err(error) if code_of(&error) == Some(answer::REQUEST_CODE_NOT_SUPPORTED) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    fn is_before_4_9_4(&self) -> bool {
+        self.version.get().is_some_and(|version| (1..VERSION_4_9_4).contains(&version))
+    }
+
     pub(super) async fn offsets(&self) -> anyhow::Result<Offsets> {
-        self.json(request::GET_ALL_CONSUMER_OFFSET).await
+        if !self.is_gateway.get()
+            && let Some(offsets) = self.json_if_supported(request::GET_ALL_CONSUMER_OFFSET).await?
+        {
+            return Ok(offsets);
+        }
+        // Every release of RocketMQ knows that request.
+        self.is_gateway.set(true);
+        let found = self.ask(request::GET_BROKER_CONSUME_STATS, Fields::default(), &[]).await?;
+        Offsets::of_gateway(&found.body).with_context(|| format!("the offsets of {}", self.address))
+    }
+
+    /// By delay level, from 1 on: the offset up to which its messages are delivered.
+    pub(super) async fn delay_offsets(&self) -> anyhow::Result<BTreeMap<u32, u64>> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct DelayOffsets {
+            offset_table: BTreeMap<u32, u64>,
+        }
+        if self.is_gateway.get() {
+            return Ok(BTreeMap::new());
+        }
+        let found = self.json_if_supported::<DelayOffsets>(request::GET_ALL_DELAY_OFFSET).await?;
+        Ok(found.map(|it| it.offset_table).unwrap_or_default())
+    }
+
+    /// The timers in the wheel, and those that are about to enter it.
+    pub(super) async fn timer_count(&self) -> anyhow::Result<u64> {
+        #[derive(Deserialize)]
+        struct RuntimeStats {
+            table: BTreeMap<String, String>,
+        }
+        let table = self.json::<RuntimeStats>(request::GET_BROKER_RUNTIME_INFO).await?.table;
+        let count = |key: &str| {
+            let number = table.get(key).and_then(|text| text.parse::<i64>().ok());
+            number
+                .map(|it| it.max(0).unsigned_abs())
+                .with_context(|| format!("RocketMQ at {} does not report {key}", self.address))
+        };
+        Ok(count("timerOffsetBehind")? + count("timerCongestNum")?)
+    }
+
+    pub(super) async fn timers_by_topic(&self) -> anyhow::Result<BTreeMap<String, u64>> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct TimerMetrics {
+            timing_count: BTreeMap<String, TimerMetric>,
+        }
+        #[derive(Deserialize)]
+        struct TimerMetric {
+            count: i64,
+        }
+        let topics = self.json::<TimerMetrics>(request::GET_TIMER_METRICS).await?.timing_count;
+        Ok(topics.into_iter().map(|(topic, it)| (topic, it.count.max(0).unsigned_abs())).collect())
+    }
+
+    /// The addresses of the connected producers by group, if the broker lists them.
+    pub(super) async fn producers(&self) -> anyhow::Result<Option<BTreeMap<String, Vec<String>>>> {
+        #[derive(Deserialize)]
+        struct ProducerTable {
+            data: BTreeMap<String, Vec<ProducerEntry>>,
+        }
+        #[derive(Deserialize)]
+        struct ProducerEntry {
+            #[serde(rename = "remoteIP")]
+            address: String,
+        }
+        if self.is_before_4_9_4() {
+            return Ok(None);
+        }
+        let table = self.json_if_supported::<ProducerTable>(request::GET_ALL_PRODUCERS).await?;
+        let address = |entry: &ProducerEntry| entry.address.trim_start_matches('/').to_owned();
+        Ok(table.map(|mut table| {
+            table.data.remove(CLIENT_PRODUCER_GROUP);
+            table
+                .data
+                .into_iter()
+                .map(|(group, all)| (group, all.iter().map(address).collect()))
+                .collect()
+        }))
+    }
+
+    /// How many users the broker lists. Without ACLs 2.0 it responds with an error.
+    pub(super) async fn user_count(&self) -> u64 {
+        if self.is_before_4_9_4() {
+            return 0;
+        }
+        self.json::<Vec<IgnoredAny>>(request::LIST_USERS).await.map_or(0, |all| all.len() as u64)
     }
 
     /// The settings of the broker.
@@ -119,13 +257,9 @@ impl Link {
             [answer::PULL_NOT_FOUND, answer::PULL_RETRY_IMMEDIATELY, answer::PULL_OFFSET_MOVED];
         let found = self.ask(request::PULL_MESSAGE, fields, &also).await?;
         let (next, max) = (number(&found, "nextBeginOffset")?, number(&found, "maxOffset")?);
-        let (mut originals, mut body) = (Vec::new(), found.body);
-        while let Some(original) = records::take(&mut body).map_err(|error| anyhow!(error))? {
-            // RocketMQ may begin with a batch that was read in part.
-            if original.offset >= offset {
-                originals.push(original);
-            }
-        }
+        let mut originals = records::messages(found.body).map_err(|error| anyhow!(error))?;
+        // RocketMQ may begin with a batch that was read in part.
+        originals.retain(|original| original.offset >= offset);
         Ok(Pulled { originals, next, max })
     }
 

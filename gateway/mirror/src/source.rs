@@ -87,7 +87,10 @@ pub(super) struct Link {
     writer: tokio::sync::Mutex<WriteHalf<Stream>>,
     waiting: Waiting,
     next: Cell<i32>,
-    has_responded: Cell<bool>,
+    /// The server's release, as RocketMQ numbers them. `None`: it has not responded yet.
+    pub(super) version: Cell<Option<i32>>,
+    /// [`Link::offsets`] has found that the server is a gateway of RingMQ.
+    pub(super) is_gateway: Cell<bool>,
     reading: AbortHandle,
 }
 
@@ -131,7 +134,8 @@ impl Link {
             writer: writer.into(),
             waiting,
             next: Cell::new(0),
-            has_responded: Cell::new(false),
+            version: Cell::new(None),
+            is_gateway: Cell::new(false),
             reading: reading.abort_handle(),
         })
     }
@@ -150,7 +154,7 @@ impl Link {
             bail!("RocketMQ at {}: no response within {} s", self.address, ANSWER_LIMIT.as_secs());
         };
         let found = found.with_context(|| format!("RocketMQ at {}", self.address))?;
-        self.has_responded.set(true);
+        self.version.set(Some(found.header.version));
         let Header { code, remark, .. } = &found.header;
         if *code == answer::SUCCESS || also.contains(code) {
             return Ok(found);
@@ -180,7 +184,7 @@ impl Link {
     async fn exchange(&self, code: i32, mut fields: Fields) -> anyhow::Result<Frame> {
         let number = self.next.replace(self.next.get().wrapping_add(1));
         let (sender, response) = oneshot::channel();
-        let closed = || match self.has_responded.get() || self.source.tls.is_some() {
+        let closed = || match self.version.get().is_some() || self.source.tls.is_some() {
             true => "the connection was closed",
             false => "the connection was closed; if the server requires TLS, use --source-tls-ca",
         };

@@ -8,22 +8,18 @@ use super::cluster::Broker;
 use super::records::{Original, REAL_QUEUE, REAL_TOPIC, TIMER_OUT_MS};
 use super::requests::Offsets;
 use super::source::Link;
-use anyhow::Context;
+use super::system::{LEVELS_TOPIC, REVIVE_GROUP, REVIVE_TOPIC, TIMER_TOPIC};
+use anyhow::{Context, anyhow};
 use ringmq::Queue;
+use ringmq_gateway_base::DelayLevels;
 use ringmq_gateway_rocketmq::codec::codes::request;
 use ringmq_gateway_rocketmq::codec::fields::Fields;
 use ringmq_gateway_rocketmq::codec::properties as names;
+use ringmq_service::settings::Value as _;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
-/// Has a queue for each delay level.
-const LEVELS_TOPIC: &str = "SCHEDULE_TOPIC_XXXX";
-/// Has the messages with a delivery time, and the records of POP until they are due.
-const TIMER_TOPIC: &str = "rmq_sys_wheel_timer";
-/// Gets the records of POP when they are due. The cluster's name follows.
-const REVIVE_TOPIC: &str = "rmq_sys_REVIVE_LOG_";
-const REVIVE_GROUP: &str = "CID_RMQ_SYS_REVIVE_GROUP";
 /// Property of a record that recalls a timer: the message's ID, in 5.3.2 and later after its topic and `+`.
 const RECALLS: &str = "TIMER_DEL_UNIQKEY";
 /// Property of a timer that RocketMQ has stored again.
@@ -121,19 +117,15 @@ fn apply(all: &mut Unacknowledged, original: &Original, due_ms: u64) -> anyhow::
     Ok(())
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "camelCase")]
-struct Delivered {
-    /// By delay level, from 1 on.
-    offset_table: BTreeMap<u32, u64>,
-}
-
 /// What one broker holds back.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
     /// Everything here was read over this connection. Another master has other offsets.
     link: Option<Rc<Link>>,
     pub(super) settings: BTreeMap<String, String>,
+    pub(super) levels: DelayLevels,
+    /// See [`Link::delay_offsets`].
+    pub(super) delivered: BTreeMap<u32, u64>,
     read: HashMap<Queue, u64>,
     /// Delayed messages and retries.
     pub(super) held: BTreeMap<Due, Held>,
@@ -155,7 +147,12 @@ impl Waiting {
     pub(super) async fn update(&mut self, link: &Rc<Link>, broker: &Broker) -> anyhow::Result<()> {
         if !self.is_of(link) {
             let settings = link.settings().await?;
-            *self = Waiting { link: Some(Rc::clone(link)), settings, ..Waiting::default() };
+            let levels =
+                settings.get("messageDelayLevel").map(|text| DelayLevels::parse(text)).transpose();
+            let levels = levels
+                .map_err(|why| anyhow!("the source's messageDelayLevel: {why}"))?
+                .unwrap_or_default();
+            *self = Waiting { link: Some(Rc::clone(link)), settings, levels, ..Waiting::default() };
         }
         // Timers that are due before this time have been delivered.
         let mut fired_ms = 0;
@@ -165,7 +162,8 @@ impl Waiting {
                 *found.body.first_chunk().context("the source's timer checkpoint is empty")?,
             );
         }
-        let delivered = link.json::<Delivered>(request::GET_ALL_DELAY_OFFSET).await?.offset_table;
+        let delivered = link.delay_offsets().await?;
+        self.delivered.clone_from(&delivered);
         let delivered = |queue: &Queue| delivered.get(&(queue.id + 1)).copied().unwrap_or(0);
         self.offsets = link.offsets().await?;
         self.held.retain(|due, held| match &*held.place.topic {
@@ -174,13 +172,10 @@ impl Waiting {
         });
         self.recalled.retain(|due| due.at_ms >= fired_ms);
         self.popped.retain(|_, (_, due_ms)| *due_ms >= fired_ms);
-        let levels = self.settings.get("messageDelayLevel").map_or("", String::as_str);
-        let levels: Vec<u64> = levels
-            .split_whitespace()
-            .map(level_ms)
-            .collect::<Option<_>>()
-            .context("the source's messageDelayLevel is invalid")?;
-        for (place, delay_ms) in broker.queues(LEVELS_TOPIC).into_iter().zip(levels) {
+        for (place, delay) in
+            broker.queues(LEVELS_TOPIC).into_iter().zip(self.levels.delays().to_vec())
+        {
+            let delay_ms = delay.as_millis() as u64;
             let from = self.read.get(&place).copied().unwrap_or(0).max(delivered(&place));
             let hold =
                 async |it: Original| self.hold(&place, &it, it.stored_ms.saturating_add(delay_ms));
@@ -201,9 +196,9 @@ impl Waiting {
         Ok(())
     }
 
-    /// Whether a setting of the broker is `true`.
+    /// Whether a setting of the broker is `true`, or names something.
     pub(super) fn is_on(&self, setting: &str) -> bool {
-        self.settings.get(setting).is_some_and(|value| value == "true")
+        self.settings.get(setting).is_some_and(|value| !["", "false"].contains(&value.as_str()))
     }
 
     fn hold(&mut self, place: &Queue, original: &Original, at_ms: u64) -> anyhow::Result<()> {
@@ -253,29 +248,12 @@ impl Waiting {
     }
 }
 
-/// Reads a delay level, such as `30s`.
-fn level_ms(text: &str) -> Option<u64> {
-    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let seconds =
-        [("s", 1), ("m", 60), ("h", 3_600), ("d", 86_400)].into_iter().find(|it| it.0 == unit)?.1;
-    count.parse::<u64>().ok()?.checked_mul(seconds * 1000)
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
     use super::*;
     use crate::records::tests::original;
-
-    #[test]
-    fn delay_levels_are_read_with_their_units() {
-        assert_eq!(
-            ["1s", "2m", "3h", "1d"].map(level_ms),
-            [1_000, 120_000, 10_800_000, 86_400_000].map(Some)
-        );
-        assert_eq!(["", "s", "1", "1x", "ä"].map(level_ms), [None; 5]);
-    }
 
     #[test]
     fn a_popped_message_waits_until_an_acknowledgement_of_the_same_pop() {

@@ -1,5 +1,4 @@
-//! A mock of RocketMQ without messages, as the source of `ringmq mirror`. A gateway cannot be one:
-//! it does not list consumer offsets or delay offsets.
+//! A mock of RocketMQ without messages, as the source of `ringmq mirror`.
 //!
 //! The body of a response is the file that is named after the code of the request.
 

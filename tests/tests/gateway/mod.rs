@@ -9,6 +9,7 @@ mod flow_control;
 mod grpc;
 mod login_limits;
 mod lost_brokers;
+mod mirror;
 mod mixed_groups;
 mod monitors;
 mod mqtt;

@@ -4,6 +4,7 @@ use super::rocketmq::{RocketMq, built};
 use ringmq::{Message, Queue, Record};
 use ringmq_tests::cli::{Ran, ringmq};
 use ringmq_tests::elections::free_address;
+use ringmq_tests::mirror::batch;
 use ringmq_tests::remoting::Remoting;
 use ringmq_tests::server::{Process, binary};
 use ringmq_tests::site::{Site, bounds, read_topic};
@@ -175,7 +176,7 @@ fn a_mirror_copies_each_message_once_through_kills_and_a_failover_that_loses_som
     old.start_broker("old", SETTINGS);
     fill(old.brokers["old"].0, 3040..3080, "0");
     eventually_ok("the clusters agree", || {
-        let ran = run("mirror check SOURCE");
+        let ran = run("mirror check SOURCE --accept messages");
         let is_safe = ran.code == Some(0)
             && ran
                 .out
@@ -256,14 +257,7 @@ fn batches_hidden_queues_twin_timers_and_a_topic_that_is_created_again_are_not_p
 
     // Java's client gives each message an ID, and the batch another. Its consumers see the last.
     set_queues(broker, "batches", "1");
-    let of_batch = |body: &str| {
-        let properties = id(body);
-        let numbers = [22 + body.len() + properties.len(), 0, 0, 0, body.len()];
-        let head = numbers.map(|number| (number as u32).to_be_bytes()).concat();
-        [&head, body.as_bytes(), &(properties.len() as u16).to_be_bytes(), properties.as_bytes()]
-            .concat()
-    };
-    send(broker, ("batches", "0"), &id("BATCH"), (320, &["1", "2", "3"].map(of_batch).concat()));
+    send(broker, ("batches", "0"), &id("BATCH"), (320, &batch(&["1", "2", "3"])));
     // Each of them fails once.
     let pop = [
         ("consumerGroup", "g"),

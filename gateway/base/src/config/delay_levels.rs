@@ -13,6 +13,11 @@ const UNITS: [(char, u64); 4] = [('d', 86_400), ('h', 3_600), ('m', 60), ('s', 1
 pub struct DelayLevels(Vec<Duration>);
 
 impl DelayLevels {
+    /// The delays of all levels.
+    pub fn delays(&self) -> &[Duration] {
+        &self.0
+    }
+
     /// The delay of a level. Level 0 has none, and levels above the highest count as the highest.
     pub fn delay(&self, level: u64) -> Option<Duration> {
         let level = level.min(self.0.len() as u64) as usize;

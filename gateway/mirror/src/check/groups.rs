@@ -6,25 +6,24 @@ use super::super::failures::{Failure, Kind};
 use super::super::groups::{AllOffsets, committed};
 use super::super::handover;
 use super::super::ledger::Key;
+use super::places::{self, SourcePlace, Verdict};
 use super::report::{ANY, Comparison, GroupComparison, LATER, NONE, STOP, Step};
 use super::topics::Topic;
 use ringmq::Queue;
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap};
 
 /// What a group has left in the source, on all brokers.
 #[derive(Debug, Default)]
 pub(super) struct Left {
     /// Retries by name and attempts, since one may be seen twice.
-    pub(super) retries: HashSet<(String, u32)>,
+    pub(super) retries: HashMap<(String, u32), SourcePlace>,
     pub(super) letters: u64,
-    /// Those that were skipped as invalid, or whose topic the source no longer has.
-    pub(super) abandoned: HashSet<(String, u32)>,
+    /// Those that were skipped as invalid, or whose topic is not copied.
+    pub(super) abandoned: HashMap<(String, u32), SourcePlace>,
     /// Popped messages on their way to a retry topic.
     pub(super) reviving: u64,
-    /// It has left popped messages behind.
-    pub(super) has_popped: bool,
-    /// It has left retries of consumers that own queues.
-    pub(super) has_returned: bool,
+    /// Where it has had any.
+    pub(super) used: BTreeSet<SourcePlace>,
 }
 
 impl Left {
@@ -39,17 +38,24 @@ impl Left {
         let id = failure.name();
         let key = handover::key(group, &id, failure);
         let copied = match failure.topic.as_deref() {
-            Some(topic) if !topics.contains(topic) => return Ok(true),
-            Some(_) => cx.is_copied(key).await?,
-            None => cx.is_copied(key).await?.or(Some(false)),
+            Some(topic) if topics.contains(topic) => cx.is_copied(key).await?,
+            // It belongs to an application that stays in the source.
+            Some(_) if !cx.options.topics.is_empty() => return Ok(true),
+            _ => cx.is_copied(key).await?.or(Some(false)),
         };
-        self.has_popped |= matches!(failure.kind, Kind::Pop(_));
-        self.has_returned |= matches!(failure.kind, Kind::Retry(_));
+        let place = match failure.kind {
+            Kind::Pop(_) => places::POPPED,
+            Kind::Retry(_) => places::RETRIES,
+            Kind::DeadLetter => places::DEAD_LETTERS,
+        };
+        self.used.insert(place);
         match (copied, key) {
             (Some(true), _) => {}
-            (Some(false), _) => _ = self.abandoned.insert((id.to_string(), failure.attempts)),
+            (Some(false), _) => {
+                _ = self.abandoned.insert((id.to_string(), failure.attempts), place)
+            }
             (None, Key::Letter(..)) => self.letters += 1,
-            (None, _) => _ = self.retries.insert((id.to_string(), failure.attempts)),
+            (None, _) => _ = self.retries.insert((id.to_string(), failure.attempts), place),
         }
         Ok(copied.is_some())
     }
@@ -71,20 +77,26 @@ impl Left {
             *letters,
             format!("{letters} dead letters of group {group} are not copied yet"),
         );
-        let count = self.abandoned.len() as u64;
-        let text = format!(
-            "{count} retries or dead letters of group {group} are invalid here, or their topic was deleted"
-        );
-        out.add(NONE, "abandoned", count, text);
+        out.mark(places::DEAD_LETTERS, Verdict::LeftBehind, *letters);
+        out.mark(places::POPPED, Verdict::LeftBehind, self.reviving);
+        self.retries.values().for_each(|place| out.mark(*place, Verdict::LeftBehind, 1));
+        for &place in &self.used {
+            out.mark(place, Verdict::Copied, 1);
+            let count = self.abandoned.values().filter(|it| **it == place).count() as u64;
+            let text = format!(
+                "{count} retries or dead letters of group {group} are invalid here, or their topic was deleted or is not copied"
+            );
+            out.left_behind(place, "abandoned", count, text);
+        }
         let text = format!(
             "group {group} pops in the source, and gets those retries only if it pops here too"
         );
-        out.add(NONE, "pops", self.has_popped.into(), text);
+        out.add(NONE, "pops", self.used.contains(&places::POPPED).into(), text);
         let text = format!(
             "group {group} has retries in %RETRY%{group}, which POP and gRPC consumers do not read here. Keep \
              its push consumers until they are consumed"
         );
-        out.add(NONE, "retry_topic", self.has_returned.into(), text);
+        out.add(NONE, "retry_topic", self.used.contains(&places::RETRIES).into(), text);
     }
 }
 
@@ -151,6 +163,8 @@ pub(super) async fn offsets(
             );
         }
     }
+    out.mark(places::OFFSETS, Verdict::Copied, row.offsets_current);
+    out.mark(places::OFFSETS, Verdict::LeftBehind, row.queues - row.offsets_current);
     let what = |count: u64| format!("in {count} queues of topic {name}, group {group}");
     out.add(
         ANY,

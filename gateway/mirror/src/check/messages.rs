@@ -10,6 +10,9 @@ use ringmq_gateway_rocketmq::codec::properties::SHARDING_KEY;
 use std::collections::VecDeque;
 use std::ops::Range;
 
+/// Property that a broker adds when it dispatches a message to light message queues.
+const LIGHT_QUEUE_OFFSETS: &str = "INNER_MULTI_QUEUE_OFFSET";
+
 /// Messages with something wrong: how many, and the source offset of the first.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Wrong {
@@ -49,6 +52,10 @@ pub(super) struct Compared {
     /// Messages that producers have sent since the check began.
     pub(super) arrivals: u64,
     pub(super) has_sharding_keys: bool,
+    /// Messages that are in light message queues too.
+    pub(super) dispatched: u64,
+    /// When the source stored its last message.
+    pub(super) newest_ms: Option<u64>,
 }
 
 impl Compared {
@@ -63,7 +70,11 @@ impl Compared {
             // The mirror has found that the source has other messages at offsets that may have been compared.
             *self = Compared { orphans, goal: self.goal, ..Compared::default() };
         }
-        self.bounds = link.bounds(from).await?;
+        let bounds = link.bounds(from).await?;
+        if bounds.end != self.bounds.end && !bounds.is_empty() {
+            self.newest_ms = link.message(from, bounds.end - 1).await?.map(|last| last.stored_ms);
+        }
+        self.bounds = bounds;
         let goal = *self.goal.get_or_insert(self.bounds.end);
         self.next = self.next.max(self.bounds.start);
         let Some(to) = to else { return Ok(()) };
@@ -81,6 +92,7 @@ impl Compared {
                 self.next = original.offset + 1;
                 self.arrivals += u64::from(original.offset >= goal && !original.was_held());
                 self.has_sharding_keys |= original.property(SHARDING_KEY).is_some();
+                self.dispatched += u64::from(original.property(LIGHT_QUEUE_OFFSETS).is_some());
             }
             self.next = pulled.next;
         }

@@ -3,13 +3,17 @@
 //! Invariants:
 //! - what cannot be read is a finding against every step;
 //! - a round reads what the source holds back before it reads the ends of the queues, so a message that is
-//!   delivered meanwhile is in one of the two.
+//!   delivered meanwhile is in one of the two. While the source moves it, it can be in neither, so the
+//!   later steps need two safe rounds in a row.
 
 mod groups;
+mod inventory;
 mod messages;
+mod places;
 mod report;
 mod topics;
 
+pub use places::{SourcePlace, Verdict};
 pub use report::{Comparison, Finding, GroupComparison, Step, TopicComparison};
 
 use super::Mirror;
@@ -17,18 +21,16 @@ use super::cluster::{Broker, Cluster};
 use super::context::Context;
 use super::errors::is_permanent;
 use super::failures::{Failure, Failures, Group};
-use super::groups::{connected, consumed};
+use super::groups::{AllOffsets, connected, consumed};
 use super::ledger::{self, Ledger};
-use super::records::{Original, REAL_TOPIC};
 use super::source::Link;
 use super::waiting::Waiting;
 use groups::{Goals, Left};
+use inventory::Inventory;
 use messages::Compared;
-use report::{ANY, LATER, NONE, STOP};
+use report::{LATER, NONE};
 use ringmq::{Client, Queue};
-use ringmq_gateway_rocketmq::codec::codes::request;
-use ringmq_gateway_rocketmq::codec::fields::Fields;
-use ringmq_schema::names::dead_letter_topic;
+use ringmq_schema::names::retry_topic;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -37,10 +39,8 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_secs(1);
 /// The source counts as unused after this time without a new message or a commit.
 const QUIET: Duration = Duration::from_secs(5);
-/// Half messages, the records that end them, and the group that checks back.
-const HALF_TOPIC: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
-const ENDS_TOPIC: &str = "RMQ_SYS_TRANS_OP_HALF_TOPIC";
-const TRANSACTION_GROUP: &str = "CID_RMQ_SYS_TRANS";
+/// How long a check waits by default. One check-back round of the source is added if only that is missing.
+const WAIT: Duration = Duration::from_secs(30);
 
 /// What the rounds of a check remember.
 #[derive(Default)]
@@ -57,13 +57,14 @@ pub(super) async fn run(
     options: &Mirror,
     client: &Client,
     step: Step,
-    wait: Duration,
+    wait: Option<Duration>,
+    accepted: &[SourcePlace],
 ) -> anyhow::Result<Comparison> {
     let called = Instant::now();
     // A mirror may be starting.
     while !Ledger::exists(client).await? {
         anyhow::ensure!(
-            called.elapsed() < wait,
+            called.elapsed() < wait.unwrap_or(WAIT),
             "no mirror has run in this cluster: it has no topic {}",
             ledger::TOPIC
         );
@@ -72,21 +73,36 @@ pub(super) async fn run(
     let (cx, mut rounds) = (Context::open(options, client).await?, Rounds::default());
     // The first round takes as long as reading all messages does, so the time counts after it.
     let mut begun = None;
+    let mut was_safe = false;
     loop {
         let (mut out, watched) =
             (Comparison::default(), begun.map(|begun: Instant| begun.elapsed()));
         match rounds.round(&cx, &mut out).await {
             Err(error) if is_permanent(&error) => return Err(error),
-            Err(error) => out.add(ANY, "unreachable", 1, format!("{error:#}")),
+            Err(error) => out.unavailable("unreachable", format!("{error:#}")),
             Ok(()) => {}
         }
         let watched = watched.unwrap_or_default();
-        let is_early = step != Step::Consumers && watched < QUIET;
-        if out.is_safe(step) && !is_early || watched >= wait && !(is_early && out.is_safe(step)) {
+        out.accept(accepted);
+        let is_safe = out.is_safe(step);
+        let is_final = match is_safe {
+            true => step == Step::Consumers || was_safe && watched >= QUIET,
+            false => watched >= wait.unwrap_or_else(|| default_wait(&out, step)),
+        };
+        if is_final {
             return Ok(out);
         }
+        was_safe = is_safe;
         begun.get_or_insert_with(Instant::now);
         tokio::time::sleep(PAUSE).await;
+    }
+}
+
+fn default_wait(found: &Comparison, step: Step) -> Duration {
+    let mut blocking = found.findings.iter().filter(|it| it.blocks.contains(&step));
+    match blocking.all(|it| it.accept == Some(places::OPEN_TRANSACTIONS)) {
+        true => WAIT + found.check_back_interval,
+        false => WAIT,
     }
 }
 
@@ -100,6 +116,14 @@ impl Rounds {
         let waiting: BTreeMap<_, _> =
             online.iter().map(|(broker, _)| (&*broker.name, of(broker))).collect();
         let offsets = waiting.iter().map(|(broker, waiting)| (*broker, &waiting.offsets)).collect();
+        let consumed = consumed(cx, &cluster, &offsets);
+        let groups = &consumed.keys().copied().collect();
+        for (broker, link) in &online {
+            let waiting = of(broker);
+            Inventory { options: &cx.options, chosen: &chosen, groups, broker, link, waiting }
+                .report(out)
+                .await?;
+        }
         let mut found = HashMap::new();
         for &topic in &chosen {
             let compared = self.compared.entry(topic.to_owned()).or_default();
@@ -110,6 +134,7 @@ impl Rounds {
             let delayed = waiting.values().filter_map(|it| it.arrivals.get(topic));
             let sent = delayed.copied().chain(compared.values().map(|it| it.arrivals)).sum::<u64>();
             let is_used = is_used(&mut self.used, (false, topic), sent as i64);
+            out.mark(places::PRODUCERS, Verdict::LeftBehind, is_used.into());
             out.add(
                 LATER,
                 "producers",
@@ -118,7 +143,7 @@ impl Rounds {
             );
         }
         let (here, mut rows) = (connected(cx).await?, Vec::new());
-        for (group, topics) in consumed(cx, &cluster, &offsets) {
+        for (group, topics) in consumed {
             let sums =
                 waiting.values().flat_map(|it| it.offsets.all()).filter(|(of, ..)| *of == group);
             let mut is_in_source = is_used(
@@ -141,10 +166,6 @@ impl Rounds {
                 is_in_source.into(),
                 format!("group {group} still has consumers in the source"),
             );
-            let text = format!(
-                "group {group} has consumers and no offsets in the source. If it broadcasts, its offsets are on its hosts and stay there"
-            );
-            out.add(NONE, "broadcast", (is_in_source && topics.is_empty()).into(), text);
             for topic in topics {
                 groups::offsets(
                     cx,
@@ -157,13 +178,18 @@ impl Rounds {
             }
             rows.push(row);
         }
+        // An offline broker may have their offsets, and blocks every step by itself.
+        if online.len() == cx.brokers().len() && cx.vanished_brokers().is_empty() {
+            broadcasts(cx, &offsets, &rows, out);
+        }
         self.failures((cx, &cluster, &chosen), &online, &mut rows, out).await?;
         out.groups = rows;
-        for (broker, link) in &online {
-            held_elsewhere((broker, link), &self.brokers[&broker.name].0, &chosen, out).await?;
-        }
         if let Some((_, link)) = online.first() {
-            users(link, out).await;
+            let count = link.user_count().await;
+            let text = format!(
+                "{count} users of the source and their ACLs are not copied: see `ringmq user key create --from-file`"
+            );
+            out.add(NONE, "users", count, text);
         }
         Ok(())
     }
@@ -178,26 +204,19 @@ impl Rounds {
             format!("What it has is unknown. If it will not return, add --removed-broker {name}")
         };
         for name in cx.vanished_brokers() {
-            out.add(
-                ANY,
+            out.unavailable(
                 "offline",
-                1,
                 format!("broker {name} of the source is offline. {}", advice(&name)),
             );
         }
         let (brokers, mut online) = (cx.brokers(), Vec::new());
-        out.add(
-            ANY,
-            "offline",
-            brokers.is_empty().into(),
-            "the name servers of the source list no broker".to_owned(),
-        );
+        if brokers.is_empty() {
+            out.unavailable("offline", "the name servers of the source list no broker".to_owned());
+        }
         for broker in brokers {
             if let Err(why) = &broker.master {
-                out.add(
-                    ANY,
+                out.unavailable(
                     "offline",
-                    1,
                     format!("broker {} of the source {why}. {}", broker.name, advice(&broker.name)),
                 );
                 continue;
@@ -228,8 +247,7 @@ impl Rounds {
         for left in self.left.values_mut() {
             *left = Left {
                 abandoned: std::mem::take(&mut left.abandoned),
-                has_popped: left.has_popped,
-                has_returned: left.has_returned,
+                used: std::mem::take(&mut left.used),
                 ..Left::default()
             };
         }
@@ -247,18 +265,6 @@ impl Rounds {
                     async |failure: Failure| left.count(cx, name, chosen, &failure).await;
                 failures.retries(group, waiting, &mut count).await?;
                 failures.letters(group, &mut count).await?;
-                let letters = dead_letter_topic(name);
-                let is_closed =
-                    broker.has.topics.get(&letters).is_some_and(|config| !config.is_readable());
-                out.add(
-                    STOP,
-                    "unreadable",
-                    is_closed.into(),
-                    format!(
-                        "{letters} is not readable on broker {}: set its `perm` to 6",
-                        broker.name
-                    ),
-                );
             }
         }
         for row in rows {
@@ -281,61 +287,42 @@ fn is_used(
     changed.is_some_and(|changed| changed.elapsed() < QUIET)
 }
 
-/// Reports what a broker holds that cannot be copied.
-async fn held_elsewhere(
-    (broker, link): (&Broker, &Link),
-    waiting: &Waiting,
-    chosen: &BTreeSet<&str>,
+/// Reports the groups that have had consumers, and have no offset on any broker.
+fn broadcasts(
+    cx: &Context,
+    offsets: &AllOffsets<'_>,
+    rows: &[GroupComparison],
     out: &mut Comparison,
-) -> anyhow::Result<()> {
-    let (name, mut open) = (&broker.name, HashSet::new());
-    let from = |queue: &Queue| waiting.offsets.get(TRANSACTION_GROUP, queue).unwrap_or(0);
-    for queue in broker.queues(HALF_TOPIC) {
-        let begin = async |half: Original| {
-            open.extend(
-                half.property(REAL_TOPIC)
-                    .filter(|topic| chosen.contains(topic))
-                    .map(|_| (queue.id, half.offset)),
-            );
-            Ok(())
-        };
-        link.scan(&queue, from(&queue), begin).await?;
+) {
+    let cluster = cx.cluster();
+    let committing: HashSet<&str> =
+        offsets.values().flat_map(|it| it.all()).map(|(group, ..)| group).collect();
+    for group in cluster
+        .groups(&cx.options.source.group)
+        .into_keys()
+        .filter(|group| !committing.contains(group))
+    {
+        // The first heartbeat of any consumer creates the retry topic, which outlasts the connection.
+        let was_used = cluster.configs(&retry_topic(group)).next().is_some()
+            || rows.iter().any(|row| row.is_in_source && row.group == group);
+        let text = format!(
+            "group {group} has had consumers and has no offsets in the source. If it broadcasts, its offsets are on its hosts and stay there"
+        );
+        out.cannot_tell(places::BROADCAST_OFFSETS, "broadcast", was_used.into(), text);
     }
-    for queue in broker.queues(ENDS_TOPIC) {
-        let end = async |record: Original| {
-            let offsets = String::from_utf8_lossy(&record.body);
-            offsets
-                .split(',')
-                .flat_map(str::parse)
-                .for_each(|offset| _ = open.remove(&(queue.id, offset)));
-            Ok(())
-        };
-        link.scan(&queue, from(&queue), end).await?;
-    }
-    let count = open.len() as u64;
-    out.add(LATER, "transactions", count, format!("{count} transactions are open on broker {name}: only their producers can end them, in the source"));
-    for (setting, what) in [
-        ("popConsumerKVServiceEnable", "popped messages"),
-        ("timerRocksDBEnable", "delayed messages"),
-    ] {
-        let text =
-            format!("broker {name} keeps {what} where its protocol does not show them ({setting})");
-        out.add(STOP, "hidden", waiting.is_on(setting).into(), text);
-    }
-    let compacted = broker.has.topics.iter().filter(|(topic, config)| {
-        chosen.contains(topic.as_str())
-            && config.attributes.get("cleanup.policy").is_some_and(|it| it == "COMPACTION")
-    });
-    for (topic, _) in compacted {
-        out.add(NONE, "compaction", 1, format!("topic {topic} is compacted on broker {name}. Its copy is not, unless you have created it so"));
-    }
-    Ok(())
 }
 
-/// Reports the users of the source, if it lists them.
-async fn users(link: &Link, out: &mut Comparison) {
-    let Ok(found) = link.ask(request::LIST_USERS, Fields::default(), &[]).await else { return };
-    let count = serde_json::from_slice::<Vec<serde_json::Value>>(&found.body)
-        .map_or(0, |all| all.len() as u64);
-    out.add(NONE, "users", count, format!("{count} users of the source and their ACLs are not copied: see `ringmq user key create --from-file`"));
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_wait_includes_a_check_back_round_if_nothing_else_blocks() {
+        let mut found = Comparison::default();
+        found.cannot_tell(places::OPEN_TRANSACTIONS, "transactions", 1, String::new());
+        found.left_behind(places::TIMERS, "hidden", 1, String::new());
+        found.check_back_interval = 2 * WAIT;
+        assert_eq!(default_wait(&found, Step::Producers), 3 * WAIT);
+        assert_eq!(default_wait(&found, Step::Stop), WAIT);
+    }
 }

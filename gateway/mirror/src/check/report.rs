@@ -1,7 +1,14 @@
 //! The result of a check.
+//!
+//! Invariant: a place that is neither copied nor empty has a finding against the last step, unless it is accepted.
+//! What the mirror is still to copy cannot be accepted.
+
+use super::places::{SourcePlace, Verdict};
+use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// A step of a migration.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Step {
     /// Consumers are switched.
     Consumers,
@@ -30,6 +37,8 @@ pub struct Finding {
     pub count: u64,
     /// What was found, and what to do.
     pub text: String,
+    /// The place by whose name it can be accepted.
+    pub accept: Option<SourcePlace>,
 }
 
 /// A topic in both clusters.
@@ -50,6 +59,8 @@ pub struct TopicComparison {
     pub delayed: u64,
     /// See `delayed`.
     pub delayed_copied: u64,
+    /// When the source stored its newest message, in ms since 1970.
+    pub newest_ms: Option<u64>,
 }
 
 /// A consumer group in both clusters.
@@ -82,12 +93,74 @@ pub struct Comparison {
     pub groups: Vec<GroupComparison>,
     /// What is in the way, or stays behind.
     pub findings: Vec<Finding>,
+    verdicts: BTreeMap<SourcePlace, Verdict>,
+    /// Within this time, the source decides transactions that it does not show.
+    pub(super) check_back_interval: Duration,
 }
 
 impl Comparison {
     /// Whether nothing stands against a step.
     pub fn is_safe(&self, step: Step) -> bool {
         !self.findings.iter().any(|finding| finding.blocks.contains(&step))
+    }
+
+    /// What was found in a place, on all brokers.
+    pub fn verdict(&self, place: SourcePlace) -> Verdict {
+        self.verdicts.get(&place).copied().unwrap_or(Verdict::Empty)
+    }
+
+    /// Turns the findings of these places into notes.
+    pub(super) fn accept(&mut self, places: &[SourcePlace]) {
+        for finding in &mut self.findings {
+            if finding.accept.is_some_and(|place| places.contains(&place)) {
+                finding.blocks = NONE;
+            }
+        }
+    }
+
+    /// Gives a place at least this verdict, unless it holds for nothing.
+    pub(super) fn mark(&mut self, place: SourcePlace, verdict: Verdict, count: u64) {
+        if count > 0 {
+            self.verdicts.insert(place, self.verdict(place).max(verdict));
+        }
+    }
+
+    /// A part of the source cannot be asked, so any place may hold more.
+    pub(super) fn unavailable(&mut self, kind: &'static str, text: String) {
+        SourcePlace::ALL.iter().for_each(|place| self.mark(*place, Verdict::CannotTell, 1));
+        self.add(ANY, kind, 1, text);
+    }
+
+    /// Reports what the mirror cannot copy.
+    pub(super) fn left_behind(
+        &mut self,
+        place: SourcePlace,
+        kind: &'static str,
+        count: u64,
+        text: String,
+    ) {
+        self.cannot_tell(place, kind, count, text);
+        self.mark(place, Verdict::LeftBehind, count);
+    }
+
+    /// Reports what the source does not show.
+    pub(super) fn cannot_tell(
+        &mut self,
+        place: SourcePlace,
+        kind: &'static str,
+        count: u64,
+        text: String,
+    ) {
+        self.mark(place, Verdict::CannotTell, count);
+        if count > 0 {
+            self.findings.push(Finding {
+                blocks: place.blocks,
+                kind,
+                count,
+                text,
+                accept: Some(place),
+            });
+        }
     }
 
     /// Adds a finding, unless its count is 0.
@@ -99,7 +172,7 @@ impl Comparison {
         text: String,
     ) {
         if count > 0 {
-            self.findings.push(Finding { blocks, kind, count, text });
+            self.findings.push(Finding { blocks, kind, count, text, accept: None });
         }
     }
 }

@@ -4,10 +4,12 @@ use super::super::cluster::Cluster;
 use super::super::context::Context;
 use super::super::copies::{self, Backwards};
 use super::super::delayed::Standbys;
-use super::super::ledger::Assignment;
+use super::super::ledger::{Assignment, Key};
+use super::super::system::TIMER_TOPIC;
 use super::super::topics::{kind, writable};
 use super::super::waiting::Waiting;
 use super::messages::Compared;
+use super::places::{self, Verdict};
 use super::report::{ANY, Comparison, LATER, NONE, STOP, TopicComparison};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ringmq::{MessageType, Queue, TopicRoute};
@@ -57,6 +59,7 @@ pub(super) async fn check(
         messages: sum(|it| it.bounds.end.max(it.next).saturating_sub(it.bounds.start)),
         equal: sum(|it| it.equal),
         behind: sum(|it| it.bounds.end.saturating_sub(it.next)),
+        newest_ms: compared.values().filter_map(|it| it.newest_ms).max(),
         ..TopicComparison::default()
     };
     let closed = cluster.configs(topic).filter(|(_, config)| !config.is_readable()).count() as u64;
@@ -84,11 +87,21 @@ pub(super) async fn check(
         row.behind,
         format!("{} messages of topic {topic} are not copied yet{purged}", row.behind),
     );
+    out.mark(places::MESSAGES, Verdict::Copied, row.messages);
+    out.mark(places::MESSAGES, Verdict::CannotTell, closed);
+    out.mark(
+        places::MESSAGES,
+        Verdict::LeftBehind,
+        row.behind + sum(|it| it.missing.count + it.different.count),
+    );
+    let count = sum(|it| it.dispatched);
+    let text = format!(
+        "{count} messages of topic {topic} are in light message queues too, which are not copied"
+    );
+    out.left_behind(places::LIGHT_QUEUES, "excluded", count, text);
     hidden((cx, cluster, topic), (route.as_ref(), waiting), out).await?;
     losses(topic, &queues, compared, out);
-    if route.is_some() {
-        delayed(cx, waiting, &mut row, out).await?;
-    }
+    delayed(cx, waiting, route.is_some(), &mut row, out).await?;
     out.topics.push(row);
     let is_split = |route: &TopicRoute| {
         route.brokers.iter().any(|on| on.latest_per_key) && writable(route).len() > 1
@@ -116,7 +129,9 @@ async fn hidden(
     {
         let link = broker.link(&cx.servers).await?;
         let (mut id, mut count, mut needed) = (config.read_queue_nums, 0, 0);
-        let mut end = id.max(config.write_queue_nums).saturating_add(EMPTY_QUEUES);
+        // A gateway refuses requests for queues that it does not list.
+        let unlisted = if link.is_gateway.get() { 0 } else { EMPTY_QUEUES };
+        let mut end = id.max(config.write_queue_nums).saturating_add(unlisted);
         while id < end {
             let from = Queue::new(topic, &*broker.name, id);
             id += 1;
@@ -124,7 +139,7 @@ async fn hidden(
             if link.end(&from).await? == 0 && to.is_none() {
                 continue;
             }
-            end = end.max(id.saturating_add(EMPTY_QUEUES));
+            end = end.max(id.saturating_add(unlisted));
             let mut left = link.bounds(&from).await?;
             if let Some(to) = to {
                 let (queue, name) = (to.queue(&from), copies::name(&from));
@@ -144,7 +159,7 @@ async fn hidden(
              to {needed}",
             broker.name
         );
-        out.add(STOP, "unreadable", count, text);
+        out.left_behind(places::HIDDEN_QUEUES, "unreadable", count, text);
     }
     Ok(())
 }
@@ -173,8 +188,10 @@ fn losses(
     let assigned = || queues.iter().filter_map(|(_, to)| to.as_ref());
     let length =
         |ranges: &[std::ops::Range<u64>]| ranges.iter().map(|it| it.end - it.start).sum::<u64>();
-    let all: [(_, u64, _); 5] = [
-        ("skipped", assigned().map(|to| to.skipped.len() as u64).sum(), "were skipped as invalid"),
+    let count = assigned().map(|to| to.skipped.len() as u64).sum();
+    let text = format!("{count} messages of topic {topic} were skipped as invalid");
+    out.left_behind(places::MESSAGES, "skipped", count, text);
+    let all: [(_, u64, _); 4] = [
         (
             "deleted",
             assigned().map(|to| length(&to.deleted)).sum(),
@@ -200,29 +217,50 @@ fn losses(
 async fn delayed(
     cx: &Context,
     waiting: &BTreeMap<&str, &Waiting>,
+    is_here: bool,
     row: &mut TopicComparison,
     out: &mut Comparison,
 ) -> anyhow::Result<()> {
     let topic = &*row.topic;
     let held: Vec<_> =
-        waiting.values().flat_map(|it| it.held.keys()).filter(|due| *due.topic == *topic).collect();
+        waiting.values().flat_map(|it| &it.held).filter(|(due, _)| *due.topic == *topic).collect();
     let recalled: Vec<_> =
         waiting.values().flat_map(|it| &it.recalled).filter(|due| *due.topic == *topic).collect();
     if held.is_empty() && recalled.is_empty() {
         return Ok(());
     }
     let standbys = Standbys::default();
-    standbys.load(&cx.admin, topic, &[]).await?;
-    let twins = waiting.values().flat_map(|it| &it.held).filter(|(due, _)| *due.topic == *topic);
-    row.delayed = twins.map(|(_, held)| held.bodies.len() as u64).sum();
-    row.delayed_copied = held.iter().filter(|due| standbys.of(due).is_some()).count() as u64;
-    let count = row.delayed - row.delayed_copied;
-    out.add(
-        STOP,
-        "delayed",
-        count,
-        format!("{count} delayed messages of topic {topic} wait only in the source"),
-    );
+    if is_here {
+        standbys.load(&cx.admin, topic, &[]).await?;
+    }
+    for place in [places::DELAY_LEVELS, places::TIMERS] {
+        let [mut all, mut copied, mut pending] = [0; 3];
+        for (due, held) in &held {
+            if (&*held.place.topic == TIMER_TOPIC) != (place == places::TIMERS) {
+                continue;
+            }
+            all += held.bodies.len() as u64;
+            match standbys.of(due) {
+                Some(_) => copied += 1,
+                None => pending += u64::from(!cx.ledger.has(Key::SkippedDelayed(due))),
+            }
+        }
+        row.delayed += all;
+        row.delayed_copied += copied;
+        out.mark(place, Verdict::Copied, copied);
+        out.mark(place, Verdict::LeftBehind, pending);
+        let text = |count: u64| {
+            format!("{count} delayed messages of topic {topic} wait only in the source")
+        };
+        out.add(STOP, "delayed", pending, text(pending));
+        let count = all - copied - pending;
+        out.left_behind(
+            place,
+            "delayed",
+            count,
+            text(count) + ": they are invalid here, or have the ID and time of another",
+        );
+    }
     let count = recalled.iter().filter(|due| standbys.of(due).is_some()).count() as u64;
     out.add(STOP, "recalled", count, format!("{count} delayed messages of topic {topic} were recalled in the source, and still wait here"));
     Ok(())

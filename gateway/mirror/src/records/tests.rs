@@ -101,3 +101,23 @@ fn a_message_of_a_batch_has_the_id_that_its_consumers_see() {
     let of_batch = original(b"x", "UNIQ_KEY\u{1}own\u{2}WAIT\u{1}true\u{2}UNIQ_KEY\u{1}batch\u{2}");
     assert_eq!(of_batch.id(), "batch");
 }
+
+#[test]
+fn a_stored_batch_is_unpacked_whole_or_is_invalid() {
+    let entry = |body: u8| [&[0, 0, 0, 26][..], &[0; 15], &[1, body, 0, 3], b"k\x01v"].concat();
+    let batch = [entry(b'a'), entry(b'b')].concat();
+    let read = |body: &[u8], flags| messages(written("t", body, "", flags).into()).unwrap();
+    let inner = read(&batch, INNER_BATCH);
+    let found = Vec::from_iter(inner.iter().map(|it| (it.offset, it.body[0], it.property("k"))));
+    assert_eq!(found, [(41, b'a', Some("v")), (42, b'b', Some("v"))]);
+    assert_eq!(read(&batch, 128)[0].body, batch);
+    let to = Queue::new("t", "b", 0);
+    for seed in 0..5_000 {
+        let random = ringmq_schema::placement::mix(seed) as usize;
+        let mut corrupt = batch.clone();
+        corrupt[random % batch.len()] = (random >> 16) as u8;
+        for message in read(&corrupt, INNER_BATCH) {
+            assert_eq!(message.copy(&to, &[]).is_err(), message.body == corrupt, "seed {seed}");
+        }
+    }
+}

@@ -1,10 +1,12 @@
 //! `mirror check`: compares both clusters.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use ringmq_args::{Global, MirrorStep};
 use ringmq_commands::connect;
-use ringmq_gateway_mirror::{Comparison, Finding, GroupComparison, Mirror, Step, TopicComparison};
+use ringmq_gateway_mirror::{
+    Comparison, Finding, GroupComparison, Mirror, SourcePlace, Step, TopicComparison, Verdict,
+};
 use ringmq_terminal::failure::Failure;
 use ringmq_terminal::output::{self, Column, Form};
 use serde_json::{Value, json};
@@ -18,6 +20,17 @@ const TOPIC_COLUMNS: &[Column<TopicComparison>] = &[
     Column::number("DELAYED COPIED", |row: &TopicComparison| {
         format!("{} of {}", row.delayed_copied, row.delayed)
     }),
+    Column::number("NEWEST", |row: &TopicComparison| {
+        let now_ms = output::epoch_ms(SystemTime::now());
+        output::age_or_dash(
+            row.newest_ms.map(|ms| Duration::from_millis(now_ms.saturating_sub(ms))),
+        )
+    }),
+];
+
+const PLACE_COLUMNS: &[Column<(SourcePlace, Verdict)>] = &[
+    Column::text("PLACE", |row: &(SourcePlace, Verdict)| row.0.name.to_owned()),
+    Column::text("VERDICT", |row: &(SourcePlace, Verdict)| verdict_value(row.1).replace('_', " ")),
 ];
 
 const GROUP_COLUMNS: &[Column<GroupComparison>] = &[
@@ -43,7 +56,8 @@ const GROUP_COLUMNS: &[Column<GroupComparison>] = &[
 pub(super) async fn run(
     mirror: &Mirror,
     before: MirrorStep,
-    wait: Duration,
+    wait: Option<Duration>,
+    accept: &[String],
     global: &Global,
 ) -> Result<(), Failure> {
     let (step, what) = match before {
@@ -51,8 +65,9 @@ pub(super) async fn run(
         MirrorStep::Producers => (Step::Producers, "start the producers here"),
         MirrorStep::Stop => (Step::Stop, "stop the mirror"),
     };
+    let accepted = accept.iter().map(|name| place(name)).collect::<Result<Vec<_>, _>>()?;
     let client = connect(global).await?;
-    let found = mirror.check(&client, step, wait).await;
+    let found = mirror.check(&client, step, wait, &accepted).await;
     let found = found.map_err(|error| {
         Failure::new(format!("{error:#}"), "use the same source and options as for `ringmq mirror`")
     })?;
@@ -63,15 +78,18 @@ pub(super) async fn run(
         if !found.groups.is_empty() {
             text += &format!("\n{}", output::table(global.output, &found.groups, GROUP_COLUMNS));
         }
-        text.push('\n');
+        let places = Vec::from_iter(SourcePlace::ALL.iter().map(|it| (*it, found.verdict(*it))));
+        text += &format!("\n{}\n", output::table(global.output, &places, PLACE_COLUMNS));
         for label in ["note", "later", "blocks"] {
             let findings =
                 found.findings.iter().filter(|finding| label_of(finding, step) == Some(label));
-            text.extend(
-                findings.map(|finding| {
-                    format!("{label}: {}\n", output::line(&finding.text, usize::MAX))
-                }),
-            );
+            text.extend(findings.map(|finding| {
+                let option = finding
+                    .accept
+                    .map(|place| format!(" (--accept {})", place.name))
+                    .unwrap_or_default();
+                format!("{label}: {}{option}\n", output::line(&finding.text, usize::MAX))
+            }));
         }
         if found.is_safe(step) {
             text += &format!("It is safe to {what}.\n");
@@ -90,6 +108,26 @@ pub(super) async fn run(
     Err(Failure::new(format!("it is not safe to {what}"), advice))
 }
 
+fn place(name: &str) -> Result<SourcePlace, Failure> {
+    SourcePlace::ALL.iter().copied().find(|place| place.name == name).ok_or_else(|| {
+        let names = Vec::from_iter(SourcePlace::ALL.iter().map(|place| place.name)).join(", ");
+        Failure::usage(
+            format!("--accept: there is no place {name:?}"),
+            format!("use one of: {names}"),
+        )
+    })
+}
+
+/// The released values of `verdict` in JSON.
+fn verdict_value(verdict: Verdict) -> &'static str {
+    match verdict {
+        Verdict::Empty => "empty",
+        Verdict::Copied => "copied",
+        Verdict::CannotTell => "cannot_tell",
+        Verdict::LeftBehind => "left_behind",
+    }
+}
+
 /// `None`: it concerns only a step that has been taken.
 fn label_of(finding: &Finding, step: Step) -> Option<&'static str> {
     match finding.blocks {
@@ -104,6 +142,7 @@ fn as_json(found: &Comparison, step: Step) -> Value {
         json!({
             "topic": row.topic, "queues": row.queues, "messages": row.messages, "equal": row.equal,
             "behind": row.behind, "delayed": row.delayed, "delayed_copied": row.delayed_copied,
+            "newest_stored_ms": row.newest_ms,
         })
     });
     let groups = found.groups.iter().map(|row| {
@@ -114,12 +153,19 @@ fn as_json(found: &Comparison, step: Step) -> Value {
         })
     });
     let findings = found.findings.iter().filter_map(|it| {
-        Some(json!({ "level": label_of(it, step)?, "kind": it.kind, "count": it.count, "text": it.text }))
+        Some(json!({
+            "level": label_of(it, step)?, "kind": it.kind, "count": it.count, "text": it.text,
+            "accept": it.accept.map(|place| place.name),
+        }))
     });
+    let places = SourcePlace::ALL
+        .iter()
+        .map(|it| json!({ "place": it.name, "verdict": verdict_value(found.verdict(*it)) }));
     json!({
         "safe": found.is_safe(step),
         "topics": Vec::from_iter(topics),
         "groups": Vec::from_iter(groups),
+        "places": Vec::from_iter(places),
         "findings": Vec::from_iter(findings),
     })
 }

@@ -47,8 +47,8 @@ const COLUMNS: &[Column<Row>] = &[
 ];
 
 pub(super) async fn run(args: &ringmq_args::Mirror, global: &Global) -> Result<(), Failure> {
-    if let Some(MirrorVerb::Check { from, before, wait }) = &args.verb {
-        return check::run(&options(args, from)?, *before, *wait, global).await;
+    if let Some(MirrorVerb::Check { from, before, wait, accept }) = &args.verb {
+        return check::run(&options(args, from)?, *before, *wait, accept, global).await;
     }
     let mirror = options(args, args.from.as_deref().unwrap_or_default())?;
     let (mut interrupt, board) = (Interrupt::listen()?, Arc::new(Board::default()));

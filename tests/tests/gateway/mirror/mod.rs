@@ -1,0 +1,318 @@
+//! `ringmq mirror` and its check, with a mock of RocketMQ or a gateway as the source. `tests/interop` has
+//! real sources.
+#![allow(clippy::unwrap_used)] // A failure here is the test's.
+
+mod source;
+
+use ringmq::{GroupSpec, Message, Queue, TopicSpec};
+use ringmq_tests::cli::{Ran, ringmq};
+use ringmq_tests::mirror::{CheckReport, batch};
+use ringmq_tests::site::{Site, read_topic};
+use serde_json::json;
+use source::{MockSource, SourceState, stored_ms};
+use std::net::SocketAddr;
+
+const LEVELS: &str = "SCHEDULE_TOPIC_XXXX";
+const HALVES: &str = "RMQ_SYS_TRANS_HALF_TOPIC";
+const FOR_T: &str = "REAL_TOPIC=t REAL_QID=0";
+
+/// The cluster that gets the copies.
+struct Migration {
+    site: Site,
+    from: SocketAddr,
+}
+
+fn site() -> Site {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &["--shards=1"]);
+    site.run(async |_| {});
+    site.owning(folder)
+}
+
+impl Migration {
+    /// Fills a mock, and copies it once.
+    fn of(fill: impl FnOnce(&mut SourceState)) -> (Migration, MockSource) {
+        let site = site();
+        let source = MockSource::start(site.runtime());
+        fill(&mut source.state());
+        let migration = Migration { site, from: source.address };
+        migration.copy("");
+        (migration, source)
+    }
+
+    fn copy(&self, flags: &str) -> Ran {
+        let line = format!("mirror {} --until-end {flags}", self.from);
+        let ran = ringmq(&self.site.namesrv(), line.trim_end());
+        assert_eq!(ran.code, Some(0), "{ran:?}");
+        ran
+    }
+
+    /// Checks, and expects exactly these findings to block.
+    #[track_caller]
+    fn check(&self, flags: &str, blocking: &[(&str, u64)]) -> CheckReport {
+        let line = format!("{} --wait 0s {flags}", self.from);
+        let report = CheckReport::run(&self.site.namesrv(), line.trim_end());
+        assert_eq!(Vec::from_iter(report.blocking()), blocking, "{}", report.0);
+        assert_eq!(report.is_safe(), blocking.is_empty());
+        report
+    }
+
+    /// Expects every place to be copied or empty. The check of the first step needs no quiet time.
+    #[track_caller]
+    fn expect_complete(&self) -> CheckReport {
+        let report = self.check("--before consumers", &[]);
+        assert_eq!(
+            report.places("left_behind") + &report.places("cannot_tell"),
+            "",
+            "{}",
+            report.0
+        );
+        report
+    }
+
+    /// The bodies in a topic with one queue that the group `g` is still to consume.
+    fn unconsumed(&self, topic: &str) -> Vec<String> {
+        self.site.run(async |client| {
+            let queue = Queue::new(topic, "broker-a", 0);
+            let offset = client.group_access("g").committed(&queue).await.unwrap().unwrap();
+            let records =
+                read_topic(&client, topic).await.into_values().flatten().skip(offset as usize);
+            records.map(|it| String::from_utf8_lossy(it.body()).into_owned()).collect()
+        })
+    }
+}
+
+#[test]
+fn timers_and_pops_that_the_source_does_not_list_block_until_it_has_delivered_them() {
+    let (migration, source) = Migration::of(|source| {
+        source.settings = "timerWheelEnable=true".into();
+        source.store("rmq_sys_wheel_timer", 0, "1", FOR_T);
+        source.body(28)["table"] = json!({ "timerCongestNum": "26", "timerOffsetBehind": "0" });
+        source.body(61)["timingCount"] =
+            json!({ "t": { "count": 25 }, "rmq_sys_REVIVE_LOG_trade": { "count": 1 } });
+    });
+    let report = migration.check("", &[("popped-messages", 1), ("timers", 25)]);
+    assert_eq!(report.places("left_behind"), "timers");
+    assert_eq!(report.places("cannot_tell"), "popped-messages");
+    // The counts by topic can be too low, or too high.
+    source.state().body(28)["table"]["timerOffsetBehind"] = "2".into();
+    migration.check("--accept popped-messages", &[("timers", 27)]);
+    source.state().body(28)["table"] = json!({ "timerCongestNum": "0", "timerOffsetBehind": "0" });
+    migration.expect_complete();
+}
+
+#[test]
+fn delay_levels_that_the_source_does_not_list_block_until_it_has_delivered_them() {
+    let (migration, source) = Migration::of(|source| {
+        source.settings = format!("messageDelayLevel={}6h 1d", "1s ".repeat(18));
+        source.list(LEVELS, 18);
+        [17, 18, 19, 19].into_iter().for_each(|queue| source.store(LEVELS, queue, "1", FOR_T));
+    });
+    assert!(migration.check("", &[("delay-levels", 3)]).says("--delay-levels \"1s 1s"));
+    source.state().body(45)["offsetTable"] = json!({ "19": 1, "20": 2 });
+    assert_eq!(migration.expect_complete().places("copied"), "delay-levels,offsets");
+    // As up to 4.7.0.
+    source.state().list(LEVELS, 0);
+    migration.check("", &[("delay-levels", 1)]);
+}
+
+#[test]
+fn an_idle_producer_is_named_and_a_source_that_cannot_list_it_is_not_asked() {
+    let (migration, source) = Migration::of(|source| {
+        source.store("t", 0, "1", "");
+        let producers = json!([{ "remoteIP": "/127.0.0.9:4711" }]);
+        source.body(328)["data"] =
+            json!({ "nightly": producers, "CLIENT_INNER_PRODUCER": producers });
+    });
+    let report = migration.check("", &[("producers", 1)]);
+    assert!(report.says("group nightly are connected to broker r, from 127.0.0.9:4711"));
+    assert_eq!(report.0["topics"][0]["newest_stored_ms"], stored_ms());
+    // 4.8.0 never responds to a request that it does not know.
+    source.state().version = 373;
+    source.state().bodies.remove(&328);
+    source.state().unknown.clear();
+    assert_eq!(migration.check("", &[("producers", 1)]).places("cannot_tell"), "producers");
+    assert!(source.state().unknown.is_empty());
+}
+
+#[test]
+fn stored_batches_arrive_as_their_messages() {
+    let store = |source: &mut SourceState, bodies: [&str; 3]| {
+        source.store_record(("t".into(), 0), 64 | 128, 3, &batch(&bodies), "UNIQ_KEY=batch");
+    };
+    let (migration, source) = Migration::of(|source| {
+        store(source, ["1", "2", "3"]);
+        source.commit("g", "t", 2);
+    });
+    store(&mut source.state(), ["4", "5", "6"]);
+    migration.copy("");
+    assert_eq!(migration.unconsumed("t"), ["3", "4", "5", "6"]);
+    assert_eq!(migration.expect_complete().0["findings"], json!([]));
+}
+
+#[test]
+fn an_offset_in_a_dead_letter_topic_is_reported_before_its_consumers_move() {
+    let (migration, _source) = Migration::of(|source| {
+        source.list("%DLQ%g", 1);
+        (0..8).for_each(|number| source.store("%DLQ%g", 0, &number.to_string(), "RETRY_TOPIC=t"));
+        source.group("repair");
+        source.commit("repair", "%DLQ%g", 5);
+        source.commit("g", "%RETRY%g", 2);
+    });
+    let report = migration.check("--before consumers", &[("dead-letter-offsets", 5)]);
+    assert_eq!(report.places("copied"), "dead-letters,offsets");
+}
+
+#[test]
+fn what_stays_behind_blocks_until_each_place_is_accepted_by_name() {
+    let (migration, source) = Migration::of(|source| {
+        source.settings = "enableLmq=true\nmessageStorePlugIn=Tiered\nmessageDelayLevel=1h".into();
+        for topic in [
+            "trade",
+            "TRANS_CHECK_MAX_TIME_TOPIC",
+            "RMQ_SYS_TRACE_TOPIC",
+            "rmq_sys_new",
+            "%DLQ%gone",
+        ] {
+            source.list(topic, 1);
+            source.store(topic, 0, "1", "");
+        }
+        source.commit("g", "trade", 0);
+        source.store("t", 0, "1", "INNER_MULTI_DISPATCH=%LMQ%dev1 INNER_MULTI_QUEUE_OFFSET=0");
+        source.store("t", 3, "2", "");
+        source.body(21)["topicQueueMappingDetailMap"]["t"] = json!({});
+        source.group("everywhere");
+        source.list("%RETRY%everywhere", 1);
+        source.list("%DLQ%g", 1)["perm"] = 2.into();
+        source.store("%DLQ%g", 0, "1", "RETRY_TOPIC=t");
+        // Two messages of a batch have failed in the same millisecond.
+        source.list(LEVELS, 18);
+        for body in ["1", "2"] {
+            source.store(
+                LEVELS,
+                0,
+                body,
+                "UNIQ_KEY=batch REAL_TOPIC=%RETRY%g REAL_QID=0 RETRY_TOPIC=t",
+            );
+        }
+    });
+    assert_eq!(migration.unconsumed("trade"), ["1"], "a topic with the cluster's name");
+    // Their flags say that they are compressed, and they are not.
+    source.state().store_record(("t".into(), 0), 1, 1, b"3", "");
+    source.state().store_record((LEVELS.into(), 0), 1, 1, b"4", FOR_T);
+    migration.copy("--skip-invalid");
+    let blocking = [
+        ("broadcast-offsets", 1),
+        ("dead-letters", 1),
+        ("delay-levels", 1),
+        ("discarded-transactions", 1),
+        ("hidden-queues", 1),
+        ("light-queues", 2),
+        ("messages", 1),
+        ("retries", 1),
+        ("skipped-groups", 1),
+        ("static-topics", 1),
+        ("store-plugins", 1),
+        ("system-topics", 1),
+        ("traces", 1),
+    ];
+    let names = blocking.map(|(name, _)| name);
+    let refused = migration.check("", &blocking);
+    migration.check(&format!("--accept {}", names[1..].join(",")), &blocking[..1]);
+    let all = format!("--accept {}", names.join(","));
+    assert_eq!(migration.check(&all, &[]).0["places"], refused.0["places"]);
+
+    // Neither a backlog nor an offline broker can be accepted.
+    source.state().store("t", 0, "5", "");
+    migration.check(&all, &[("behind", 1)]);
+    source.state().body(106)["brokerAddrTable"]["r"]["brokerAddrs"] = json!({});
+    let offline = migration.check(&all, &[("offline", 1)]);
+    assert_eq!(offline.places("empty") + &offline.places("copied"), "");
+    let manual = include_str!("../../../../docs/operating/migration.md");
+    for place in offline.places("cannot_tell").split(',') {
+        assert!(manual.contains(&format!("`{place}`")), "the manual lacks {place}");
+    }
+    let ran =
+        ringmq(&migration.site.namesrv(), &format!("mirror check {} --accept all", source.address));
+    assert!(ran.code == Some(2) && ran.err.contains("hidden-queues"), "{ran:?}");
+}
+
+#[test]
+fn a_group_with_an_invalid_name_is_skipped_and_reported() {
+    let (migration, _source) = Migration::of(|source| {
+        source.store("t", 0, "1", "");
+        source.group(&"g".repeat(130));
+        source.group("order.service");
+        source.commit("order.service", "t", 1);
+    });
+    assert!(migration.copy("").err.contains("order.service"));
+    assert_eq!(migration.unconsumed("t"), ["1"]);
+    assert!(migration.check("", &[("skipped-groups", 2)]).says("at most 120"));
+    migration.check("--topic t", &[("skipped-groups", 1)]);
+}
+
+#[test]
+fn the_orderly_setting_of_a_group_is_copied_and_followed() {
+    let (migration, source) =
+        Migration::of(|source| source.group("g")["consumeMessageOrderly"] = true.into());
+    let is_orderly = || {
+        migration
+            .site
+            .run(async |client| client.admin().describe_group("g").await.unwrap().settings.orderly)
+    };
+    assert!(is_orderly());
+    for orderly in [false, true] {
+        source.state().group("g")["consumeMessageOrderly"] = orderly.into();
+        migration.copy("");
+        assert_eq!(is_orderly(), orderly);
+    }
+}
+
+#[test]
+fn a_source_that_does_not_list_commits_decides_transactions_in_its_next_round() {
+    let (migration, source) =
+        Migration::of(|source| (0..3).for_each(|_| source.store(HALVES, 0, "1", FOR_T)));
+    // The half messages are listed from the first round on.
+    for queues in [0, 1] {
+        source.state().list(HALVES, queues);
+        let report = migration.check("--before producers", &[("open-transactions", 3)]);
+        assert_eq!(report.places("cannot_tell"), "open-transactions");
+        assert!(report.says("next check-back round decides, within 60 s"));
+    }
+    source.state().commit("CID_RMQ_SYS_TRANS", HALVES, 3);
+    migration.expect_complete();
+
+    source.state().commit("CID_RMQ_SYS_TRANS", HALVES, 0);
+    source.state().list("RMQ_SYS_TRANS_OP_HALF_TOPIC", 1);
+    source.state().store("RMQ_SYS_TRANS_OP_HALF_TOPIC", 0, "0,2,", "");
+    assert_eq!(
+        migration.check("", &[("open-transactions", 1)]).places("left_behind"),
+        "open-transactions"
+    );
+}
+
+#[test]
+fn a_gateway_is_a_source_of_messages_and_offsets() {
+    let old = super::gateway_site(&[]);
+    old.run(async |client| {
+        client.admin().create_group(GroupSpec::new("g")).await.unwrap();
+        let producer = client.producer("p").build().await.unwrap();
+        for (topic, queues) in [("t", 1), ("wide", 3)] {
+            client.admin().create_topic(TopicSpec::new(topic).queues(queues)).await.unwrap();
+            let queue = Queue::new(topic, "broker-a", 0);
+            for body in ["1", "2", "3"] {
+                let _ =
+                    producer.send(Message::new(topic, body).queue(queue.clone())).await.unwrap();
+            }
+            client.group_access("g").commit(&queue, 1).await.unwrap();
+        }
+    });
+    let migration = Migration { site: site(), from: old.gateway().address() };
+    migration.copy("--topic t");
+    assert_eq!(migration.unconsumed("t"), ["2", "3"]);
+    migration.copy("");
+    let report = migration.check("--before consumers --accept broadcast-offsets", &[]);
+    assert_eq!(report.places("copied"), "messages,offsets");
+    let hidden = "hidden-queues,delay-levels,timers,retries,popped-messages,open-transactions,broadcast-offsets";
+    assert_eq!(report.places("cannot_tell"), hidden);
+}

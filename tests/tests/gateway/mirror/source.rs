@@ -1,0 +1,184 @@
+//! A mock of a RocketMQ broker named `r` in the cluster `trade`, which is its own name server.
+//!
+//! Like RocketMQ, it reports the offsets of any queue, and serves pulls only from the queues that it lists.
+
+use ringmq_tests::runtime::Runtime;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+/// When every message was stored. It is in the future, so delayed ones wait.
+pub(super) fn stored_ms() -> u64 {
+    static STORED_MS: std::sync::LazyLock<u64> = std::sync::LazyLock::new(|| {
+        std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 + 3_600_000
+    });
+    *STORED_MS
+}
+
+/// The records of a queue, with the offset behind each.
+type Records = Vec<(u64, Vec<u8>)>;
+
+#[derive(Default)]
+pub(super) struct SourceState {
+    pub(super) version: u32,
+    pub(super) settings: String,
+    /// The responses with JSON, by the code of the request.
+    pub(super) bodies: BTreeMap<u64, Value>,
+    /// The codes of the requests that it did not know.
+    pub(super) unknown: Vec<u64>,
+    queues: BTreeMap<(String, u64), Records>,
+}
+
+impl SourceState {
+    pub(super) fn body(&mut self, code: u64) -> &mut Value {
+        self.bodies.entry(code).or_default()
+    }
+
+    pub(super) fn list(&mut self, topic: &str, queues: u32) -> &mut Value {
+        let config = &mut self.body(21)["topicConfigTable"][topic];
+        *config = json!({ "readQueueNums": queues, "writeQueueNums": queues, "perm": 6 });
+        config
+    }
+
+    pub(super) fn group(&mut self, name: &str) -> &mut Value {
+        let config = &mut self.body(201)["subscriptionGroupTable"][name];
+        config["groupName"] = name.into();
+        config
+    }
+
+    pub(super) fn commit(&mut self, group: &str, topic: &str, offset: u64) {
+        self.body(43)["offsetTable"][format!("{topic}@{group}")] = json!({ "0": offset });
+    }
+
+    /// `properties` are written as `a=1 b=2`.
+    pub(super) fn store(&mut self, topic: &str, queue: u64, body: &str, properties: &str) {
+        self.store_record((topic.to_owned(), queue), 0, 1, body.as_bytes(), properties);
+    }
+
+    /// Stores a record with these system flags that takes `count` offsets.
+    pub(super) fn store_record(
+        &mut self,
+        queue: (String, u64),
+        flags: u64,
+        count: u64,
+        body: &[u8],
+        properties: &str,
+    ) {
+        let offset = self.end(&queue);
+        let properties = properties.replace('=', "\u{1}").replace(' ', "\u{2}");
+        let number = |value: u64, bytes: usize| value.to_be_bytes()[8 - bytes..].to_vec();
+        let sized = |part: &[u8], bytes| [&number(part.len() as u64, bytes)[..], part].concat();
+        let record = [
+            number(0xDAA3_20A7, 4),
+            vec![0; 4],
+            number(queue.1, 4),
+            vec![0; 4],
+            number(offset, 8),
+            vec![0; 8],
+            number(flags, 4),
+            number(1_700_000_000_000, 8),
+            vec![0; 8],
+            number(stored_ms(), 8),
+            vec![0; 20],
+            sized(body, 4),
+            sized(queue.0.as_bytes(), 1),
+            sized(properties.as_bytes(), 2),
+        ]
+        .concat();
+        let record = [number(4 + record.len() as u64, 4), record].concat();
+        self.queues.entry(queue).or_default().push((offset + count, record));
+    }
+
+    fn end(&self, queue: &(String, u64)) -> u64 {
+        self.queues.get(queue).and_then(|all| all.last()).map_or(0, |last| last.0)
+    }
+
+    /// Code, fields and body of the response.
+    fn respond(&mut self, code: u64, fields: &Value) -> (u32, Value, Vec<u8>) {
+        let text = |name: &str| fields[name].as_str().unwrap_or_default();
+        let number = |name: &str| text(name).parse::<u64>().unwrap_or_default();
+        let queue = (text("topic").to_owned(), number("queueId"));
+        let end = self.end(&queue);
+        let listed = self.bodies[&21]["topicConfigTable"][&queue.0]["readQueueNums"].as_u64();
+        let success = |body: Vec<u8>| (0, json!({}), body);
+        let failure = |code| (code, json!({}), Vec::new());
+        match code {
+            11 if queue.1 >= listed.unwrap_or(0) => failure(17),
+            11 => {
+                let records = self.queues.get(&queue).into_iter().flatten();
+                let body =
+                    records.filter(|it| it.0 > number("queueOffset")).flat_map(|it| it.1.clone());
+                let end = end.to_string();
+                (0, json!({ "nextBeginOffset": end, "maxOffset": end }), body.collect())
+            }
+            26 => success(self.settings.clone().into()),
+            30 => (0, json!({ "offset": end.to_string() }), Vec::new()),
+            31 => (0, json!({ "offset": "0" }), Vec::new()),
+            60 => success(vec![0; 56]),
+            202 => success(json!({ "maxOffset": end }).to_string().into()),
+            203 => failure(206),
+            _ if self.bodies.contains_key(&code) => success(self.bodies[&code].to_string().into()),
+            _ => {
+                self.unknown.push(code);
+                failure(3)
+            }
+        }
+    }
+}
+
+pub(super) struct MockSource {
+    pub(super) address: SocketAddr,
+    state: Arc<Mutex<SourceState>>,
+}
+
+impl MockSource {
+    /// Serves the empty topic `t` and its group `g` until the runtime ends.
+    pub(super) fn start(runtime: &Runtime) -> MockSource {
+        let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+        let address = listener.local_addr().unwrap();
+        let mut state = SourceState { version: 441, ..SourceState::default() };
+        state.body(106)["brokerAddrTable"]["r"] =
+            json!({ "cluster": "trade", "brokerAddrs": { "0": address.to_string() } });
+        state.body(45)["offsetTable"] = json!({});
+        state.body(328)["data"] = json!({});
+        state.list("t", 1);
+        state.group("g");
+        state.commit("g", "t", 0);
+        let state = Arc::new(Mutex::new(state));
+        let shared = Arc::clone(&state);
+        runtime.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                tokio::spawn(serve(stream, Arc::clone(&shared)));
+            }
+        });
+        MockSource { address, state }
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, SourceState> {
+        self.state.lock().unwrap()
+    }
+}
+
+async fn serve(mut stream: TcpStream, state: Arc<Mutex<SourceState>>) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    loop {
+        let mut frame = vec![0; stream.read_u32().await? as usize];
+        stream.read_exact(&mut frame).await?;
+        // The header follows its length, and requests of the mirror have no body.
+        let request: Value = serde_json::from_slice(&frame[4..])?;
+        let version = state.lock().unwrap().version;
+        let (code, fields, body) =
+            state.lock().unwrap().respond(request["code"].as_u64().unwrap(), &request["extFields"]);
+        let header = json!({
+            "code": code, "flag": 1, "opaque": request["opaque"], "version": version, "extFields": fields,
+        });
+        let header = header.to_string().into_bytes();
+        let lengths = [4 + header.len() + body.len(), header.len()];
+        let lengths = lengths.map(|bytes| (bytes as u32).to_be_bytes()).concat();
+        stream.write_all(&[lengths, header, body].concat()).await?;
+    }
+}
