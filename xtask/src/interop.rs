@@ -62,6 +62,10 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
         ("INTEROP_EXPORTER", EXPORTER, Some("stock::")),
         ("INTEROP_BENCHMARK", BENCHMARK, Some("stock::")),
         ("INTEROP_PRIORITY", PRIORITY, Some("priority::")),
+        ("INTEROP_SOURCE_4_9_7", ["source", "4.9.7", "source-4.9.7"], Some("sources::")),
+        ("INTEROP_SOURCE_5_1_4", ["source", "5.1.4", "source-5.1.4"], Some("sources::")),
+        ("INTEROP_SOURCE_5_3_3", ["source", "5.3.3", "source-5.3.3"], Some("sources::")),
+        ("INTEROP_SOURCE_5_5_0", ["source", "5.5.0", "source-5.5.0"], Some("sources::")),
     ];
     let building_programs: Vec<_> = programs
         .into_iter()

@@ -11,6 +11,7 @@ mod mirrored;
 mod priority;
 mod reference;
 mod rocketmq;
+mod sources;
 mod stock;
 
 use ringmq::{ConsumeFrom, Filter, GroupSpec, Message, MessageType, Record, TopicSpec};

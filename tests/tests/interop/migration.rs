@@ -10,6 +10,7 @@ use ringmq_tests::elections::free_address;
 use ringmq_tests::site::{Site, bounds};
 use ringmq_tests::wait::eventually;
 use ringmq_tests::{rounds, say};
+use std::path::PathBuf;
 
 /// The user of `Traffic.java`, short retries, and POP for the consumers that leave the choice to the broker.
 const SETTINGS: &str = r#"authenticationEnabled=true
@@ -27,11 +28,19 @@ recallMessageEnable=true
 
 #[test]
 fn a_running_cluster_moves_without_losing_a_message_or_a_position() {
+    migrate("5.3.3", built("INTEROP_TOOLS"));
+}
+
+/// `servers` has that release of RocketMQ.
+pub(super) fn migrate(release: &str, servers: PathBuf) {
+    // Earlier releases ignore the settings of users.
+    let has_users = release >= "5.3";
     let (brokers, kills) = (rounds("MIGRATION_BROKERS", 1, 2), rounds("MIGRATION_KILLS", 4, 10));
     let (folder, tools) = (tempfile::tempdir().unwrap(), built("INTEROP_TOOLS"));
     let tls = Certificates::new(&folder.path().join("tls"), &[free_address(54)]);
-    let mut old = RocketMq::start(tools.clone(), &folder.path().join("old"), Some(&tls));
+    let mut old = RocketMq::start(servers, &folder.path().join("old"), Some(&tls));
     let mut traffic = Program::start(&tools, folder.path(), "Traffic");
+    traffic.ask(&format!("release {release}"));
     let site = Site::of(&folder.path().join("new"), &["a", "b"], &["--shards=2"])
         .with_gateway(&["--send-timeout=30 s"]);
     for number in 0..brokers {
@@ -47,7 +56,9 @@ fn a_running_cluster_moves_without_losing_a_message_or_a_position() {
     });
     let source = format!("{} --source-tls-ca {}", old.names, tls.path("ca.pem").display());
     let run = |line: String| ringmq(&site.namesrv(), &line);
-    expect(&run(format!("mirror {source} {wrong}")), 1, "--source-key-file");
+    if has_users {
+        expect(&run(format!("mirror {source} {wrong}")), 1, "--source-key-file");
+    }
     expect(&run(format!("mirror {source} {key} --source-tls-name other.example")), 1, "TLS failed");
     let source = format!("{source} {key}");
     let check = |step: &str| run(format!("mirror check {source} --before {step}"));
@@ -93,7 +104,7 @@ fn a_running_cluster_moves_without_losing_a_message_or_a_position() {
     expect(&check("producers --wait 2m"), 0, "safe to start the producers");
     traffic.ask(&format!("produce {}", site.namesrv()));
     let last = check("stop --wait 2m");
-    expect(&last, 0, "1 users of the source");
+    expect(&last, 0, if has_users { "1 users of the source" } else { "safe to stop" });
     assert_eq!(mirror.terminate(), Some(0));
     drop(old);
 
@@ -105,11 +116,15 @@ fn a_running_cluster_moves_without_losing_a_message_or_a_position() {
         let admin = client.admin();
         let letters = admin.dead_letters("concurrent").await.unwrap();
         assert_eq!(letters.iter().map(|it| it.count()).sum::<u64>(), dead);
-        // A timer and a delay level; a third message was recalled.
-        assert_eq!(admin.pending_messages(Some("events"), 10).await.unwrap().messages.len(), 2);
+        // A timer and a delay level; a third message was recalled. Earlier releases get only the level.
+        let waiting = if release >= "5.3" { 2 } else { 1 };
+        assert_eq!(
+            admin.pending_messages(Some("events"), 10).await.unwrap().messages.len(),
+            waiting
+        );
         assert_eq!(
             admin.describe_topic("orders").await.unwrap()[0].message_type,
-            MessageType::Fifo
+            if release >= "5" { MessageType::Fifo } else { MessageType::Unspecified }
         );
     });
 }

@@ -28,7 +28,7 @@ pub(super) struct RocketMq {
 struct Launch {
     built: PathBuf,
     folder: PathBuf,
-    /// Options of Java.
+    /// The arguments of Java before the class of a server.
     options: Vec<String>,
 }
 
@@ -46,7 +46,12 @@ impl Launch {
 impl RocketMq {
     /// Starts the name server. With certificates, all servers speak TLS beside plain text.
     pub(super) fn start(built: PathBuf, folder: &Path, tls: Option<&Certificates>) -> RocketMq {
-        std::fs::create_dir_all(folder).unwrap();
+        std::fs::create_dir_all(folder.join("conf")).unwrap();
+        // 4.x does not start without them.
+        for server in ["namesrv", "broker"] {
+            std::fs::write(folder.join(format!("conf/logback_{server}.xml")), "<configuration/>")
+                .unwrap();
+        }
         let mut options = vec!["-Xmx512m".to_owned(), "-XX:MaxDirectMemorySize=512m".to_owned()];
         if let Some(tls) = tls {
             let file = |key, file| format!("-Dtls.server.{key}={}", tls.path(file).display());
@@ -56,8 +61,15 @@ impl RocketMq {
                 "-Dtls.server.need.client.auth=none".to_owned(),
             ]);
         }
-        let (launch, names) =
-            (Launch { built, folder: folder.to_owned(), options }, free_address(54));
+        let names = free_address(54);
+        if built.join("classes/Loopback.class").exists() {
+            options.extend(
+                ["java.net", "jdk.internal.ref"]
+                    .map(|it| format!("--add-opens=java.base/{it}=ALL-UNNAMED")),
+            );
+            options.extend(["Loopback".to_owned(), names.ip().to_string()]);
+        }
+        let launch = Launch { built, folder: folder.to_owned(), options };
         let settings = format!("listenPort={}\nbindAddress={}\n", names.port(), names.ip());
         let _name_server = launch.start("names", "namesrv.NamesrvStartup", &settings);
         RocketMq { names, brokers: BTreeMap::new(), _name_server, launch }
@@ -80,7 +92,7 @@ impl RocketMq {
                  listenPort={port}\nstorePathRootDir={store}\nstorePathCommitLog={store}/commitlog\n\
                  authConfigPath={store}/config\nmappedFileSizeCommitLog=16777216\nmappedFileSizeTimerLog=4194304\n\
                  maxHashSlotNum=5000\nmaxIndexNum=200000\ndiskMaxUsedSpaceRatio=99\nbrokerFastFailureEnable=false\n\
-                 haListenPort={ha}\nregisterNameServerPeriod=10000\n{more}"
+                 brokerIP2={ip}\nhaListenPort={ha}\nregisterNameServerPeriod=10000\n{more}"
             );
             let mut broker = self.launch.start(name, "broker.BrokerStartup", &settings);
             // On a busy machine, Java programs take minutes to start.

@@ -63,6 +63,16 @@ public final class Traffic {
     private volatile boolean produces;
     private int next;
     private long leftMs;
+    /** Of the source. POP and timers need 5.x, and timers can be copied and recalled in 5.3.3. */
+    private String release;
+
+    private boolean isAtLeast(String other) {
+        return release.compareTo(other) >= 0;
+    }
+
+    private boolean pops(String group) {
+        return group.equals("pop") && isAtLeast("5");
+    }
 
     private static RPCHook signing() {
         return new AclClientRPCHook(new SessionCredentials("mover", "12345678"));
@@ -83,6 +93,7 @@ public final class Traffic {
 
     private String run(String[] words) throws Exception {
         switch (words[0]) {
+            case "release" -> release = words[1];
             case "topic" -> topic(words[1], words[2], words[3], Integer.parseInt(words[4]), words[5]);
             case "produce" -> produce(words[1]);
             case "pause" -> pause();
@@ -152,7 +163,7 @@ public final class Traffic {
         Message event = message("events", number);
         if (number % 40 == 3) {
             event.setDelayTimeLevel(4);
-        } else if (number % 40 == 23) {
+        } else if (number % 40 == 23 && isAtLeast("5")) {
             dueMs.put(number, System.currentTimeMillis() + 12_000);
             event.setDeliverTimeMs(dueMs.get(number));
         }
@@ -174,6 +185,9 @@ public final class Traffic {
         Message level = message("events", LATE);
         level.setDelayTimeLevel(18);
         producer.send(level);
+        if (!isAtLeast("5.3")) {
+            return;
+        }
         SendResult last = null;
         for (int count = 0; count < 2; count++) {
             Message timer = message("events", LATE);
@@ -195,7 +209,7 @@ public final class Traffic {
             consumer.setHeartbeatBrokerInterval(1000);
             consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
             consumer.setAwaitTerminationMillisWhenShutdown(PATIENCE_MS);
-            consumer.setClientRebalance(!group.equals("pop"));
+            consumer.setClientRebalance(!pops(group));
             consumer.setPopInvisibleTime(10_000);
             consumer.setMaxReconsumeTimes(RETRIES);
             // The backoff of POP has no setting, and grows to hours.
@@ -280,7 +294,7 @@ public final class Traffic {
     /** Whether the source had not stored that a delivery succeeded. An acknowledgement of POP cannot be looked up. */
     private boolean isUncommitted(String group, Got one) {
         OffsetWrapper offsets = committed.get(group).get(one.queue);
-        return group.equals("pop") ? one.atMs > leftMs - 2000 : offsets == null || one.offset >= offsets.getConsumerOffset();
+        return pops(group) ? one.atMs > leftMs - 2000 : offsets == null || one.offset >= offsets.getConsumerOffset();
     }
 
     private String verify() throws Exception {
