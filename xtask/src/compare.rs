@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 /// Each client, by its kind and release. Those without a protocol in their name are RocketMQ's.
-const CLIENTS: [&str; 17] = [
+const CLIENTS: [&str; 18] = [
     "java-5.3.3",
     "java-4.7.1",
     "java-4.9.8",
@@ -21,6 +21,7 @@ const CLIENTS: [&str; 17] = [
     "python-5.1.2",
     "node-1.0.8",
     "cpp-0.4.4",
+    "generated-5.5.0",
     "mqtt-paho3-2.2.0",
     "mqtt-paho5-2.2.0",
     "amqp-jms-2.10.0",

@@ -2,6 +2,8 @@
 //! must give the lines that the reference (RocketMQ, mosquitto or Artemis) gave, apart from
 //! `differences.toml`. See `cargo xtask compare`.
 
+mod fields;
+
 use super::reference::{Addresses, Reference};
 use ringmq_tests::remoting::Remoting;
 use ringmq_tests::say;
@@ -10,6 +12,7 @@ use ringmq_tests::wait::eventually;
 use serde::Deserialize;
 use serde_json::json;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -24,6 +27,8 @@ const MANUAL: [(&[Reference], &str, &str, usize); 2] = [
 ];
 /// Programs that run at the same time. They wait most of the time.
 const AT_A_TIME: usize = 2;
+/// The kind of the program that draws its scenarios from seeds.
+const GENERATED: &str = "generated";
 
 /// The topics of the scenarios, without their prefix. One that is named after a type has it.
 const OF_JAVA: &str = "fields batch refusals refusals-read-only counts trace trace-data normal transaction \
@@ -44,7 +49,7 @@ struct Difference {
     subject: String,
     #[serde(default)]
     reference: Reference,
-    /// The reference's lines, each with RingMQ's.
+    /// The reference's lines, each with RingMQ's. The scenario `*` stands for any.
     lines: Vec<[String; 2]>,
 }
 
@@ -63,6 +68,18 @@ fn sources() -> PathBuf {
 fn differences() -> Vec<Difference> {
     let text = std::fs::read_to_string(sources().join("differences.toml")).unwrap();
     toml::from_str::<Differences>(&text).unwrap().difference
+}
+
+/// The seeds of the generated scenarios.
+fn seeds() -> Range<u32> {
+    let Ok(range) = std::env::var("COMPARE_SEEDS") else { return 0..300 };
+    let (first, end) = range.split_once("..").expect("COMPARE_SEEDS is a range, such as 17..18");
+    first.parse().unwrap()..end.parse().unwrap()
+}
+
+/// A line of `differences.toml`, in the scenario of `line` if it is for any.
+fn in_scenario_of(line: &str, listed: &str) -> String {
+    listed.strip_prefix('*').map_or(listed.to_owned(), |fact| format!("{}{fact}", scenario(line)))
 }
 
 impl Client {
@@ -108,6 +125,7 @@ impl Client {
         let scenarios = match self.kind() {
             "java" => OF_JAVA,
             "go" => "batch attempts orderly",
+            GENERATED => "",
             "cpp" => "batch",
             "spring" => "normal request",
             _ => OF_GRPC,
@@ -186,6 +204,10 @@ impl Client {
         let mut command = self.command(home.path());
         command.arg(self.prefix());
         match self.reference() {
+            Reference::RocketMq if self.kind() == GENERATED => {
+                command.args(&addresses.remoting).args(&addresses.grpc);
+                command.args([seeds().start, seeds().end].map(|seed| seed.to_string()))
+            }
             Reference::RocketMq if self.is_grpc() => command.args(&addresses.grpc),
             Reference::RocketMq => command.args(&addresses.remoting),
             Reference::Mosquitto => command.args(&addresses.mqtt).args(&addresses.websocket),
@@ -207,11 +229,16 @@ impl Client {
         let reference = std::fs::read_to_string(self.committed()).unwrap();
         let applies = |difference: &&Difference| difference.reference == self.reference();
         let intended = || differences.iter().filter(applies).flat_map(|it| &it.lines);
-        let own =
-            |line| intended().find(|[its, _]| its == line).map_or(line, |[_, own]| own.as_str());
-        let expected: Vec<&str> = reference.lines().map(own).collect();
-        let missing = expected.iter().filter(|line| !observed.iter().any(|other| other == *line));
-        let surplus = observed.iter().filter(|line| !expected.contains(&line.as_str()));
+        let own = |line: &str| {
+            let listed = intended().find(|[its, _]| in_scenario_of(line, its) == line);
+            listed.map_or(line.to_owned(), |[_, own]| in_scenario_of(line, own))
+        };
+        let has_run = |line: &&str| {
+            self.kind() != GENERATED || seeds().contains(&scenario(line).parse::<u32>().unwrap())
+        };
+        let expected: Vec<String> = reference.lines().filter(has_run).map(own).collect();
+        let missing = expected.iter().filter(|line| !observed.contains(line));
+        let surplus = observed.iter().filter(|line| !expected.contains(line));
         let missing = missing.map(|line| format!("{} - {line}", self.name));
         missing.chain(surplus.map(|line| format!("{} + {line}", self.name))).collect()
     }
@@ -327,7 +354,7 @@ fn each_difference_is_used_and_has_its_reason_in_the_manual() {
             );
             for [its, _] in lines {
                 assert!(
-                    observed.lines().any(|line| line == its),
+                    observed.lines().any(|line| line == in_scenario_of(line, &its)),
                     "{reference:?} never gave {its:?}"
                 );
             }

@@ -110,7 +110,7 @@ fn rocketmq(built: &Path, home: &Path) -> (Addresses, Vec<Process>) {
     let of_proxy = json!({
         "rocketMQClusterName": "default", "namesrvAddr": names.to_string(), "proxyMode": "local",
         "brokerConfigPath": of_broker, "grpcServerPort": grpc.port(), "remotingListenPort": remoting.port(),
-        "useEndpointPortFromRequest": true,
+        "useEndpointPortFromRequest": true, "grpcClientConsumerMinLongPollingTimeoutMillis": 1000,
     });
     let of_proxy = file("proxy", of_proxy.to_string());
     let start = |class: &str, flag: &str, settings: &Path| {

@@ -134,7 +134,7 @@ final class Consuming {
         Rig.same(List.of(1, 2), attempts);
     }
 
-    /** The client itself counts attempts here. The next message of the group follows. */
+    /** The next message of the message group follows the dead letter. */
     static void fifoDeadLetter(Rig rig) throws Exception {
         List<String> received = Rig.list();
         rig.push(FilterExpression.SUB_ALL, message -> {
