@@ -41,7 +41,8 @@ impl Fields {
     /// Adds a text or bytes of at most 2 MiB.
     pub fn text(mut self, field: u8, value: impl AsRef<[u8]>) -> Fields {
         let (value, low) = (value.as_ref(), |bits: usize| (bits & 0x7f) as u8 | 0x80);
-        self.0.extend([field << 3 | 2, low(value.len()), low(value.len() >> 7)]);
+        let key = usize::from(field) << 3 | 2;
+        self.0.extend([low(key), (key >> 7) as u8, low(value.len()), low(value.len() >> 7)]);
         self.0.push((value.len() >> 14) as u8);
         self.0.extend_from_slice(value);
         self

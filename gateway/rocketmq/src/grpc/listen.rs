@@ -41,6 +41,7 @@ pub(crate) async fn serve(rocketmq: Arc<RocketMq>, stream: TcpStream) -> io::Res
         peer,
         host,
         waiting: Arc::default(),
+        lite_client: Arc::default(),
     };
     http(&rocketmq, stream, service).await
 }

@@ -11,8 +11,8 @@ use futures_util::stream::BoxStream;
 use ringmq::GroupAccess;
 use ringmq_gateway_base::users::Agent;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response};
@@ -27,6 +27,9 @@ pub(super) struct Service {
     pub(super) host: SocketAddr,
     /// Bytes of messages that the client has not taken yet.
     pub(super) waiting: Arc<AtomicUsize>,
+    /// A client that was refused as a consumer of lite topics. The Java client then asks for its route again,
+    /// and reports only the last error.
+    pub(super) lite_client: Arc<OnceLock<String>>,
 }
 
 /// The client that sent a request.
@@ -72,6 +75,9 @@ impl Service {
         let sender = sender.inspect_err(
             |error| tracing::info!(peer = %self.peer, %error, "a request is refused"),
         )?;
+        if self.lite_client.get().is_some_and(|id| text("x-mq-client-id") == Some(id.as_str())) {
+            return Err(Refusal::lite_topics());
+        }
         Ok(Call {
             sender,
             rocketmq: Arc::clone(&self.rocketmq),
@@ -203,7 +209,8 @@ macro_rules! service {
                     Code::Unauthorized => tonic::Status::unauthenticated(refusal.text),
                     _ => tonic::Status::unavailable(refusal.text),
                 })?;
-                Ok(Response::new(settings::exchange(call, request.into_inner())?))
+                let lite_client = Arc::clone(&self.lite_client);
+                Ok(Response::new(settings::exchange(call, lite_client, request.into_inner())?))
             }
         }
     };

@@ -17,7 +17,7 @@ use futures_util::stream::{BoxStream, poll_fn};
 use prost_types::Duration as Time;
 use ringmq::{ErrorKind, GroupSettings, Message, Record, RetryPauses};
 use ringmq_schema::limits::{DELAY_LEVELS_MS, POP_RECORDS_MAX};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
@@ -69,16 +69,22 @@ impl Stream {
 /// Exchanges commands with a client until either side ends it.
 pub(super) fn exchange(
     call: Call,
+    lite_client: Arc<OnceLock<String>>,
     commands: Streaming<TelemetryCommand>,
 ) -> Result<BoxStream<'static, Result<TelemetryCommand, tonic::Status>>, tonic::Status> {
     call.client().map_err(|refusal| tonic::Status::invalid_argument(refusal.text))?;
     let (out, mut commands_out) = mpsc::channel(COMMANDS_MAX);
     // It ends when the client closes the stream or its connection.
-    tokio::spawn(listen(call, commands, Arc::new(Stream { out })));
+    tokio::spawn(listen(call, lite_client, commands, Arc::new(Stream { out })));
     Ok(poll_fn(move |context| commands_out.poll_recv(context)).boxed())
 }
 
-async fn listen(call: Call, mut commands: Streaming<TelemetryCommand>, stream: Arc<Stream>) {
+async fn listen(
+    call: Call,
+    lite_client: Arc<OnceLock<String>>,
+    mut commands: Streaming<TelemetryCommand>,
+    stream: Arc<Stream>,
+) {
     let line = Line::Grpc(Arc::clone(&stream));
     let mut again: Option<(Instant, Settings)> = None;
     loop {
@@ -94,7 +100,7 @@ async fn listen(call: Call, mut commands: Streaming<TelemetryCommand>, stream: A
         };
         match command {
             Ok(Some(TelemetryCommand { command: Some(Command::Settings(settings)), .. })) => {
-                match heard(&call, &line, settings).await {
+                match heard(&call, &lite_client, &line, settings).await {
                     Ok(settings) => {
                         stream.say(Command::Settings(settings.clone()));
                         again = Some((Instant::now() + AGAIN, settings));
@@ -122,8 +128,15 @@ async fn listen(call: Call, mut commands: Streaming<TelemetryCommand>, stream: A
 }
 
 /// Notes what a client does. Returns its settings with what the gateway decides.
-async fn heard(call: &Call, line: &Line, mut settings: Settings) -> Result<Settings, Refusal> {
+async fn heard(
+    call: &Call,
+    lite_client: &OnceLock<String>,
+    line: &Line,
+    mut settings: Settings,
+) -> Result<Settings, Refusal> {
     if settings.client_type.is_some_and(|number| LITE_CONSUMERS.contains(&number)) {
+        let client = call.client()?;
+        lite_client.get_or_init(|| client.to_owned());
         return Err(Refusal::lite_topics());
     }
     let (mut said, is_push) = (Said::default(), settings.client_type() == ClientType::PushConsumer);
