@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 const SEND: i64 = 10;
 const PULL: i64 = 11;
+const QUERY: i64 = 12;
 const COMMITTED: i64 = 14;
 const COMMIT: i64 = 15;
 const CREATE_TOPIC: i64 = 17;
@@ -22,6 +23,7 @@ const CONSUME_STATS: i64 = 208;
 const CLONE_OFFSETS: i64 = 314;
 const GET_GROUP: i64 = 352;
 const POP: i64 = 200_050;
+const CHANGE_INVISIBLE: i64 = 200_053;
 
 /// A request with fields as in `a=1&b=2`.
 fn call(broker: &mut Remoting, code: i64, fields: &str) -> Answer {
@@ -187,6 +189,10 @@ fn fields_that_would_change_delivery_are_honoured_or_refused_by_name() {
     refused(call(broker, CREATE_TOPIC, "topic=t&readQueueNums=1&writeQueueNums=0"), "queues");
     refused(call(broker, MAX_OFFSET, "topic=t&queueId=9"), "queue");
     refused(put_group(broker, &json!({ "groupName": "g", "retryQueueNums": 0 })), "retryQueueNums");
+    refused(call(broker, PULL, "consumerGroup=g&topic=t&queueId=0&liteTopic=x"), "lite topics");
+    refused(call(broker, QUERY, "topic=t&key=paid&indexType=T"), "indexType");
+    refused(call(broker, QUERY, "topic=t&key=k&lastKey=x"), "lastKey");
+    refused(call(broker, CHANGE_INVISIBLE, "consumerGroup=g&suspend=true"), "suspend");
     let lite = json!({ "groupName": "g", "attributes": { "+lite.bind.topic": "t" } });
     refused(put_group(broker, &lite), "lite topics");
     let pop = "consumerGroup=g&topic=t&invisibleTime=60000&maxMsgNums=1&order=true";

@@ -9,12 +9,21 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Most messages of an answer.
 const MESSAGES_MAX: usize = 64;
+/// Values of `indexType`.
+const BY_KEY: &str = "K";
+const BY_ID: &str = "U";
 
 /// The messages of the asked broker that have a key, or the one that has an id.
 pub(super) async fn by_key(call: &Call) -> Answered {
     let (fields, admin) = (&call.header.fields, &call.agent().admin);
     let (topic, key) = (fields.text("topic")?, fields.text("key")?);
-    let mut records = if fields.is("_UNIQUE_KEY_QUERY") {
+    let given = |name| fields.get(name).filter(|value| !value.is_empty());
+    let index = given("indexType").unwrap_or(BY_KEY);
+    if ![BY_KEY, BY_ID].contains(&index) || given("lastKey").is_some() {
+        let text = "only queries with indexType K or U and without lastKey are supported";
+        return Err(Refusal::invalid(text));
+    }
+    let mut records = if index == BY_ID || fields.is("_UNIQUE_KEY_QUERY") {
         match admin.message(Some(topic), MessageId::of(key)).await {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             found => vec![found?],

@@ -3,6 +3,7 @@
 use super::{Answered, Call, Refusal};
 use crate::clients::FROM_FIRST;
 use crate::codec::codes::answer;
+use crate::codec::configs::NO_LITE_TOPICS;
 use crate::codec::fields::Fields;
 use crate::commits::Consumer;
 use crate::queue;
@@ -20,6 +21,9 @@ const RETURN_PAUSE: Duration = Duration::from_millis(50);
 /// The queue that a request names.
 pub(super) async fn queue_of(call: &Call) -> Result<Queue, Refusal> {
     let fields = &call.header.fields;
+    if fields.get("liteTopic").is_some_and(|name| !name.is_empty()) {
+        return Err(Refusal::invalid(NO_LITE_TOPICS));
+    }
     let topic = fields.text("topic")?;
     Ok(queue(topic, &call.broker().await?, fields.number("queueId")?))
 }

@@ -142,6 +142,9 @@ pub(super) async fn acknowledge(call: &Call) -> Answered {
 /// A consumer wants to have a message later.
 pub(super) async fn hide(call: &Call) -> Answered {
     let fields = &call.header.fields;
+    if fields.is("suspend") {
+        return Err(Refusal::invalid("suspend is not supported: each delivery is an attempt"));
+    }
     let group = call.group(fields.text("consumerGroup")?);
     let invisible_ms: u64 = fields.number("invisibleTime")?;
     group.hide(&returned(call)?, Duration::from_millis(invisible_ms)).await?;

@@ -118,7 +118,7 @@ public final class Compare {
         MessageView got = receive(consumer(FilterExpression.SUB_ALL), 1).get(0);
         saw("read", List.of(body(got), got.getTag(), got.getKeys(), new TreeMap<>(got.getProperties()), got.getDeliveryAttempt()));
         saw("same id", got.getMessageId().equals(sent.getMessageId()));
-        tried("no such topic", () -> producer().send(message("x").setTopic(name + "-none").build()));
+        tried("no such topic", () -> producer().send(message("x").setTopic(name + "-none").build()) != null);
         tried("a delay in a normal topic", () -> producer().send(message("x").setDeliveryTimestamp(1).build()));
     }
 
