@@ -34,10 +34,16 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-const IDENTITY: &str = "ringmq.toml";
-const LOCK: &str = "lock";
+/// The broker's identity, and the format of its directory.
+pub const IDENTITY: &str = "ringmq.toml";
+/// Locked while a broker uses the directory.
+pub const LOCK: &str = "lock";
 /// A file of its own, because earlier releases refuse unknown keys in [`IDENTITY`].
-const FORMAT_MAX: &str = "format-max";
+pub const FORMAT_MAX: &str = "format-max";
+/// The names of the other brokers.
+pub const PEERS: &str = "peers";
+/// The folder for the messages that shards truncate.
+pub const TRUNCATED: &str = "truncated";
 
 /// The content of `ringmq.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -222,12 +228,12 @@ impl DataDir {
 
     /// Returns the folder for the messages that shards truncate.
     pub(crate) fn truncated_path(&self) -> PathBuf {
-        self.path.join("truncated")
+        self.path.join(TRUNCATED)
     }
 
     /// Returns the file with the names of the other brokers.
     pub(crate) fn peers_path(&self) -> PathBuf {
-        self.path.join("peers")
+        self.path.join(PEERS)
     }
 
     /// Returns a file that is never empty.

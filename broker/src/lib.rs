@@ -36,6 +36,14 @@ mod signal;
 mod sys;
 mod visitor;
 
+/// The names in a data directory, for tools that read one.
+pub mod file_names {
+    pub use crate::config::live::CHANGES;
+    pub use crate::data_dir::{FORMAT_MAX, IDENTITY, LOCK, PEERS, TRUNCATED};
+    pub use crate::disk::names::{STAGING_RING, base_of, file_name, index_name};
+    pub use crate::shard_folders::{COMPLETE, name as shard_name};
+}
+
 pub use broker::{Broker, BrokerHandle};
 pub use config::BrokerConfig;
 pub use data_dir::salvage::Salvage;

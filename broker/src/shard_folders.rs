@@ -8,13 +8,14 @@
 //! - a folder outside the data directory is locked, because a copy of the directory has the same links.
 
 use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};
+use crate::disk::names::STAGING_RING;
 use anyhow::{Context, bail};
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// This file says that every shard has had a log, so a folder without files has lost it.
-pub(crate) const COMPLETE: &str = "complete";
+pub const COMPLETE: &str = "complete";
 /// In a folder on a further disk: a copy of `ringmq.toml`, for the loss of the data directory.
 pub(crate) const IDENTITY_COPY: &str = "identity.toml";
 
@@ -29,7 +30,7 @@ pub(crate) fn note_complete(home: &Path, shards: u16) -> anyhow::Result<()> {
 }
 
 /// The name of a shard's folder, or of the link to it.
-pub(crate) fn name(shard: u16) -> String {
+pub fn name(shard: u16) -> String {
     format!("shard-{shard:04}")
 }
 
@@ -176,7 +177,9 @@ pub(crate) fn folders_in(path: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 pub(crate) fn has_files(folder: &Path) -> bool {
     fs::read_dir(folder).is_ok_and(|mut entries| {
-        entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == IDENTITY_COPY))
+        entries.any(|entry| {
+            !entry.is_ok_and(|it| it.file_name() == IDENTITY_COPY || it.file_name() == STAGING_RING)
+        })
     })
 }
 

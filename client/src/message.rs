@@ -19,7 +19,7 @@ pub enum Flush {
     Default,
     /// When the message survives a power loss.
     Sync,
-    /// When the device has taken the message. It survives a crash of the broker, but a power loss
+    /// Before the message is flushed to disk. It survives a crash of the broker, but a power loss
     /// may take the last 500 ms.
     Async,
 }

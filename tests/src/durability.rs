@@ -41,8 +41,8 @@ struct Journal {
 pub struct Load {
     topic: u32,
     shards: u16,
-    /// Whether every third batch is ASYNC.
-    mixed: bool,
+    /// How many of three batches are ASYNC, from the next start on.
+    pub async_thirds: u64,
     numbers: Arc<AtomicU64>,
     acknowledged: Arc<AtomicU64>,
     /// Batches refused for want of room.
@@ -86,7 +86,7 @@ impl Load {
         Load {
             topic,
             shards: wire.shards,
-            mixed,
+            async_thirds: mixed.into(),
             numbers: Arc::default(),
             acknowledged: Arc::default(),
             refusals: Arc::default(),
@@ -133,10 +133,11 @@ impl Load {
             let target = self.target(queue as u32);
             let (numbers, acknowledged) =
                 (Arc::clone(&self.numbers), Arc::clone(&self.acknowledged));
-            let (journal, mixed) = (Arc::clone(journal), self.mixed);
+            let journal = Arc::clone(journal);
+            let async_thirds = self.async_thirds;
             let refusals = Arc::clone(&self.refusals);
             std::thread::spawn(move || {
-                send(address, target, mixed, &numbers, &journal, [&acknowledged, &refusals])
+                send(address, target, async_thirds, &numbers, &journal, [&acknowledged, &refusals])
             })
         };
         Producers(self.journals.iter().enumerate().map(start).collect())
@@ -164,6 +165,17 @@ impl Load {
             journal.acknowledged.last_key_value().map_or(0, |(offset, _)| offset + 1)
         };
         self.journals.iter().map(end).collect()
+    }
+
+    /// Waits until consumers can read up to these offsets.
+    pub fn wait_until_durable(&self, address: SocketAddr, ends: &[u64]) {
+        for (queue, end) in (0..).zip(ends) {
+            let target = self.target(queue);
+            let mut wire = Wire::connect(address, target.2).expect("the broker serves");
+            eventually("the queue is flushed", || {
+                wire.fetch(target, 0, 0).expect("the queue can be read").high >= *end
+            });
+        }
     }
 
     /// Whatever was acknowledged at or after these offsets is of unknown outcome.
@@ -249,7 +261,7 @@ fn body(number: u64) -> Vec<u8> {
 fn send(
     address: SocketAddr,
     (topic, queue, shard): Target,
-    mixed: bool,
+    async_thirds: u64,
     numbers: &AtomicU64,
     journal: &Mutex<Journal>,
     [acknowledged, refusals]: [&AtomicU64; 2],
@@ -265,7 +277,7 @@ fn send(
             let records = run(topic, queue, &bodies);
             let to = (topic, queue, shard);
             // SYNC and ASYNC mixed: both survive kill -9.
-            let flush = if mixed && first.is_multiple_of(3) { Flush::Async } else { Flush::Sync };
+            let flush = if first % 3 < async_thirds { Flush::Async } else { Flush::Sync };
             let Ok(id) = wire.produce(to, &records, count as u32, flush) else { return End::Gone };
             in_flight.insert(id, batch);
         }
@@ -342,5 +354,15 @@ pub fn restart(options: &BrokerOptions) -> Process {
                 std::thread::park_timeout(Duration::from_millis(20));
             }
         }
+    }
+}
+
+/// Waits until the first shard has its staging ring.
+pub fn wait_for_ring(options: &BrokerOptions) {
+    let ring = options.data_dir.join("shard-0000/staging.ring");
+    let deadline = Instant::now() + PATIENCE;
+    while !ring.exists() {
+        assert!(Instant::now() < deadline, "there is no staging ring");
+        std::thread::park_timeout(Duration::from_micros(200));
     }
 }

@@ -95,7 +95,7 @@ pub struct Load {
 pub enum FlushMode {
     /// Acknowledged when the message survives power loss
     Sync,
-    /// Acknowledged when the message is written to the device, before the flush
+    /// Acknowledged when the message survives a crash of the broker, before the flush
     Async,
 }
 

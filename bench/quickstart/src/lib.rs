@@ -152,7 +152,7 @@ fn introduce(
     }
     let durability = match args.flush {
         Flush::Sync => "acknowledged when it survives power loss (SYNC flush)",
-        Flush::Async => "acknowledged when it is written to the device (ASYNC flush)",
+        Flush::Async => "acknowledged before it is flushed to disk (ASYNC flush)",
     };
     let environment = Environment::read(directory.path());
     eprintln!(

@@ -12,7 +12,7 @@ use std::sync::Arc;
 pub enum FlushMode {
     /// When it is durable.
     Sync,
-    /// When the device has taken it. It is durable at most [`ShardConfig::async_flush_ms`] later.
+    /// When it survives `kill -9`. It is durable at most [`ShardConfig::async_flush_ms`] later.
     Async,
 }
 
@@ -190,9 +190,10 @@ pub struct ShardConfig {
     pub tail_cache_bytes: usize,
     /// Longest time between an ASYNC acknowledgement and durability, ms.
     pub async_flush_ms: u64,
-    /// After this many bytes of ASYNC messages the log is synced before that time: a sync of many
-    /// bytes at once delays the writes that follow it.
+    /// After this many written bytes at the latest, the log is synced before that time.
     pub async_flush_bytes: usize,
+    /// Length of the staging ring, if a segment is as long; 0: there is none.
+    pub staging_bytes: u64,
     /// After this time an idle shard writes its `flushed` into the log, ms.
     pub idle_mark_ms: u64,
     /// A snapshot of the state is written when the log has grown by this many bytes since the last
@@ -408,7 +409,8 @@ impl ShardConfig {
             backlog_bytes: 16 << 20,
             tail_cache_bytes: 64 << 20,
             async_flush_ms: 500,
-            async_flush_bytes: 1 << 20,
+            async_flush_bytes: 16 << 20,
+            staging_bytes: 32 << 20,
             idle_mark_ms: 500,
             snapshot_bytes: 256 << 20,
             snapshot_pause_ms: 10_000,
@@ -568,6 +570,8 @@ pub struct Figures {
     pub padding_bytes: u64,
     /// Syncs of their own (not O_DSYNC writes).
     pub syncs: u64,
+    /// Bytes of units that were copied to the staging ring.
+    pub staged_bytes: u64,
     /// Requests refused.
     pub refused: u64,
     /// Refused requests that had messages to store.

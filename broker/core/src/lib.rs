@@ -75,12 +75,13 @@ pub use follow::Follower;
 pub use format::Format;
 pub use left::Left;
 pub use log::error::OpenError;
+pub use log::ring_file::{RingLayout, StagedUnits};
 pub use position::LogPosition;
 pub use replica::Replica;
 pub use ringmq_function::{FaultKind, Limits as CallLimits};
 pub use seam::{
     Action, BLOCK_BYTES, Block, ConnectionId, DamagedRange, DiskError, Finding, Greeting, Input,
     LogFiles, Memory, NoReplicas, Now, OtherReplicas, Outbox, SegmentFile, Slice, SpareMemory,
-    Stamp,
+    StagedUnit, Stamp,
 };
 pub use shard::{GroupLag, Shard, check_segment};

@@ -175,6 +175,17 @@ impl<B: Block> Slice<B> {
     }
 }
 
+/// A write unit for the staging ring: see [`RingLayout::place`](crate::RingLayout::place).
+#[derive(Debug)]
+pub struct StagedUnit<B> {
+    /// Position in the shard's log.
+    pub position: u64,
+    /// The whole unit.
+    pub block: Rc<B>,
+    /// Its length without the padding.
+    pub used: usize,
+}
+
 /// A device operation that failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{operation} failed: {reason}")]
@@ -242,6 +253,18 @@ pub enum Input<'a, B> {
         write: u64,
         /// Its result.
         result: Result<(), DiskError>,
+    },
+    /// The staging ring was created, or could not be.
+    RingReady {
+        /// Its result.
+        result: Result<(), DiskError>,
+    },
+    /// Answers each [`Action::Stage`] up to a position. After a failure, the ring takes no more.
+    Staged {
+        /// End of the last unit.
+        end: u64,
+        /// For how long the longest copy blocked, in µs.
+        result: Result<u64, DiskError>,
     },
     /// A sync ended.
     Synced {
@@ -373,6 +396,27 @@ pub enum Action<B> {
         /// Whether it must have reached the medium before `Written` is reported.
         durable: bool,
     },
+    /// As `Write`, for adjacent units in one operation.
+    WriteUnits {
+        /// Number for `Written`.
+        write: u64,
+        /// Position of the first.
+        position: u64,
+        /// The units, in order.
+        blocks: Vec<Rc<B>>,
+        /// See `Write`.
+        durable: bool,
+    },
+    /// Create an empty staging ring, in place of an older one. It gets its name only when its header
+    /// is durable. Until [`Input::RingReady`], the shard works without it.
+    OpenRing {
+        /// Identity of the log.
+        log_id: u64,
+        /// Space for units.
+        bytes: u64,
+    },
+    /// Copy a unit to the staging ring, where it survives `kill -9`. Answered by [`Input::Staged`].
+    Stage(StagedUnit<B>),
     /// Record durably that the data directory has at least this format, before any later action
     /// begins. There is no answer. If it fails, every later write must fail.
     RaiseFormat(Format),
@@ -633,6 +677,14 @@ pub trait LogFiles {
     fn replica_page(&mut self) -> Result<Vec<u8>, DiskError>;
     /// Writes a block of the replica page, durably.
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError>;
+    /// The file of the staging ring, if [`Action::OpenRing`] has left one.
+    fn ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        Ok(None)
+    }
+    /// Removes that file, durably.
+    fn remove_ring(&mut self) -> Result<(), DiskError> {
+        Ok(())
+    }
     /// Makes everything in the files durable.
     fn sync(&mut self) -> Result<(), DiskError>;
 }

@@ -40,6 +40,7 @@ mod scrub;
 mod segments;
 mod settings;
 mod sharing;
+mod staging;
 mod stale_replicas;
 mod tail_cache;
 mod timers;

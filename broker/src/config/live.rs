@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Name of the file in the data directory.
-pub(crate) const CHANGES: &str = "config-set.toml";
+pub const CHANGES: &str = "config-set.toml";
 /// Takes a change back.
 const DEFAULT: &str = "default";
 /// Begins the line of the file that has the settings of the replica set, as their record has them.

@@ -156,12 +156,14 @@ ringmq_service::settings! {
     /// not set, /metrics needs no authentication.
     metrics_token_file: Option<PathBuf> = None;
     /// Flush mode. `sync`: acknowledge messages once they are durable on disk. `async`: acknowledge
-    /// them once they are written to the device, and flush within async_flush.
+    /// them once they survive a crash of the broker, and flush within async_flush.
     flush: FlushMode as Flush = FlushMode::Sync;
     /// Maximum time between acknowledging a message and flushing it with `flush = "async"`.
     async_flush: Duration = Duration::from_millis(500);
-    /// Amount of unflushed data that triggers a flush before async_flush has elapsed.
-    async_flush_bytes: Bytes = Bytes::mib(1);
+    /// Maximum amount of written data that waits for a flush to begin.
+    async_flush_bytes: Bytes = Bytes::mib(16);
+    /// Size of each shard's staging ring for ASYNC messages, capped at segment_bytes; 0 disables it.
+    staging_bytes: Bytes = Bytes::mib(32);
     /// Size of a log segment file, at least 1 MiB.
     segment_bytes: Bytes = Bytes::mib(256);
     /// Size of the first segment of a new log, at least 64 KiB. Each following segment is up to
@@ -681,6 +683,7 @@ impl BrokerConfig {
             tail_cache_bytes: memory.tail_cache,
             async_flush_ms: ms(self.async_flush),
             async_flush_bytes: self.async_flush_bytes.as_usize(),
+            staging_bytes: self.staging_bytes.0,
             idle_mark_ms: ms(self.idle_mark),
             snapshot_bytes: self.snapshot_bytes.0,
             snapshot_pause_ms: ms(self.snapshot_pause),

@@ -193,6 +193,9 @@ pub const METRICS: &[Metric] = &[
     counter("ringmq_padding_bytes_total", "Bytes of padding in log writes.", |p| {
         p.figures.padding_bytes
     }),
+    counter("ringmq_staged_bytes_total", "Bytes copied to the staging ring.", |p| {
+        p.figures.staged_bytes
+    }),
     counter("ringmq_syncs_total", "Separate syncs, not counting durable writes.", |p| {
         p.figures.syncs
     }),

@@ -7,6 +7,7 @@
 
 use super::{DataDir, IDENTITY, Identity, lock, log_ids, parse, random_id, store};
 use crate::directory::{make_private, replace_file, sync_directory, sync_names_above};
+use crate::disk::names::STAGING_RING;
 use crate::shard_folders::{self, COMPLETE, IDENTITY_COPY, folders_in, has_files, name};
 use anyhow::{Context, bail, ensure};
 use ringmq_core::Format;
@@ -122,6 +123,11 @@ impl Salvage {
             let replace = || {
                 if entry.is_symlink() {
                     fs::remove_file(&entry)?;
+                }
+                // It would keep the new log from starting.
+                let ring = entry.join(STAGING_RING);
+                if ring.exists() {
+                    fs::remove_file(ring)?;
                 }
                 match self.unlinked.get(shard) {
                     Some(folder) => std::os::unix::fs::symlink(folder, &entry),

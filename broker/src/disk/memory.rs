@@ -88,6 +88,11 @@ impl LogBlock {
     }
 }
 
+/// Returns the length of these blocks together.
+pub(crate) fn total_bytes(blocks: &[impl std::ops::Deref<Target = LogBlock>]) -> usize {
+    blocks.iter().map(|block| block.bytes().len()).sum()
+}
+
 /// Returns the bytes of a slice.
 pub(crate) fn bytes_of(slice: &Slice<LogBlock>) -> &[u8] {
     &slice.block.bytes()[slice.range.start as usize..slice.range.end as usize]

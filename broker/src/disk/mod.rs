@@ -20,18 +20,20 @@ pub(crate) mod recovery;
 pub(crate) mod removal;
 pub(crate) mod room;
 pub(crate) mod segment;
+mod staging;
 pub(crate) mod truncated;
 
 use ahead::Ahead;
 use beside::Job;
 use file_check::Folder;
 use index::Indexes;
-use memory::{LogBlock, new_buffer};
+use memory::{LogBlock, new_buffer, total_bytes};
 use names::{SPARES_MAX, failed};
 use ringmq_core::{Block, DiskError, SegmentFile};
 use segment::{InUse, Segments};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
+use std::ops::Deref;
 use std::path::PathBuf;
 use std::rc::Rc;
 
@@ -65,6 +67,7 @@ pub(crate) struct Disk {
     place: Folder,
     indexes: Indexes,
     ahead: Ahead,
+    ring: RefCell<Option<staging::StagingRing>>,
     limits: Limits,
     runtime: Runtime,
     /// Weights of the reads in progress.
@@ -92,6 +95,7 @@ impl Disk {
             place: Folder::new(folder.clone()),
             segments: Segments::new(folder, files, spares),
             ahead: Ahead::new(limits.zero_ahead_bytes),
+            ring: RefCell::default(),
             limits,
             runtime,
             reads: Cell::new(0),
@@ -107,31 +111,44 @@ impl Disk {
         self.ahead.log_writes(position, bytes as u64, durable);
     }
 
-    /// Writes a whole block that was announced before.
+    /// Writes whole blocks that were announced before.
     pub(crate) async fn write(
         &self,
         position: u64,
-        block: &LogBlock,
+        blocks: &[impl Deref<Target = LogBlock>],
         durable: bool,
     ) -> Result<(), DiskError> {
-        self.ahead.clear(position, block.bytes().len() as u64).await;
-        self.put(position, block, durable).await
+        self.ahead.clear(position, total_bytes(blocks) as u64).await;
+        self.put(position, blocks, durable).await
     }
 
     /// Writes a whole block over a damaged range, durably.
     pub(crate) async fn mend(&self, position: u64, block: &LogBlock) -> Result<(), DiskError> {
-        self.put(position, block, true).await
+        self.put(position, &[block], true).await
     }
 
-    async fn put(&self, position: u64, block: &LogBlock, durable: bool) -> Result<(), DiskError> {
-        let bytes = block.bytes().len();
+    async fn put(
+        &self,
+        position: u64,
+        blocks: &[impl Deref<Target = LogBlock>],
+        durable: bool,
+    ) -> Result<(), DiskError> {
+        let bytes = total_bytes(blocks);
         let operation = || format!("write {bytes} bytes at position {position}");
         let Some(segment) = self.segments.at(position) else {
             return Err(failed(operation(), "no segment has the position"));
         };
         assert!(position + bytes as u64 <= segment.end(), "a write lies in one segment");
         let file = segment.file(&self.runtime, durable).await?;
-        match self.runtime.write(&file, block.shared(), position - segment.base).await {
+        let at = position - segment.base;
+        let written = match blocks {
+            [block] => self.runtime.write(&file, block.shared(), at).await,
+            _ => {
+                let buffers = blocks.iter().map(|block| block.shared()).collect();
+                self.runtime.write_vectored(&file, buffers, at).await
+            }
+        };
+        match written {
             Ok(written) if written == bytes => segment.has_its_name(&file),
             Ok(written) => Err(failed(operation(), format!("only {written} were written"))),
             Err(error) => Err(failed(operation(), error)),
@@ -361,14 +378,14 @@ mod tests {
         on_disk(async |path, runtime| {
             let disk = Disk::new(path, &[], Vec::new(), LIMITS, runtime);
             let write = filled(4096, 1);
-            assert!(disk.write(0, &write, true).await.is_err(), "no segment yet");
+            assert!(disk.write(0, &[&write], true).await.is_err(), "no segment yet");
             for base in [0, SEGMENT] {
                 disk.make_segment(base, SEGMENT).await.unwrap();
             }
             for (position, durable) in [(0, true), (SEGMENT - 8192, false), (SEGMENT, true)] {
                 let block = filled(8192, (position >> 12) as u8 | 1);
                 disk.announce(position, 8192, durable);
-                disk.write(position, &block, durable).await.unwrap();
+                disk.write(position, &[&block], durable).await.unwrap();
             }
             disk.sync(0, SEGMENT + 8192).await.unwrap();
             let read = disk.read(SEGMENT - 8192, 8192).await.unwrap();
@@ -393,7 +410,7 @@ mod tests {
                 let bytes = step.min(room) as usize;
                 let block = filled(bytes, 0xAB);
                 disk.announce(position, bytes, true);
-                disk.write(position, &block, true).await.unwrap();
+                disk.write(position, &[&block], true).await.unwrap();
                 position += bytes as u64;
                 step = if step > 200_000 { 4096 } else { step + 28_672 };
             }
@@ -419,7 +436,7 @@ mod tests {
             let write = async |position| {
                 // Longer than the result of a check is valid.
                 runtime.sleep(2 * file_check::LOOK_EVERY).await;
-                disk.write(position, &block, position == 0).await
+                disk.write(position, &[&block], position == 0).await
             };
             write(0).await.unwrap();
             let (file, moved) = (path.join(file_name(0)), path.join("moved"));
@@ -465,7 +482,7 @@ mod tests {
             let block = filled(SEGMENT as usize, 9);
             for base in 0..3 {
                 disk.announce(base * SEGMENT, SEGMENT as usize, true);
-                disk.write(base * SEGMENT, &block, true).await.unwrap();
+                disk.write(base * SEGMENT, &[&block], true).await.unwrap();
                 disk.read_index(base * SEGMENT, 0, 4096).await.unwrap();
                 disk.retire(0, base * SEGMENT, || true, |job| finish(&disk, job)).await;
                 assert!(disk.read(base * SEGMENT, 4096).await.is_err());
@@ -487,7 +504,7 @@ mod tests {
             let ahead = runtime.join(Rc::clone(&disk).write_ahead());
             let first = filled(4096, 1);
             disk.announce(4 * SEGMENT, 4096, true);
-            disk.write(4 * SEGMENT, &first, true).await.unwrap();
+            disk.write(4 * SEGMENT, &[&first], true).await.unwrap();
             disk.stop();
             ahead.await;
             let read = disk.read(4 * SEGMENT, SEGMENT as usize).await.unwrap();
@@ -557,7 +574,7 @@ mod tests {
             std::fs::remove_dir_all(&folder).unwrap();
             let error = disk.make_segment(SEGMENT, SEGMENT).await.unwrap_err();
             assert!(error.operation.starts_with("make segment"), "{error}");
-            assert!(disk.write(0, &filled(4096, 1), true).await.is_err());
+            assert!(disk.write(0, &[&filled(4096, 1)], true).await.is_err());
         });
     }
 

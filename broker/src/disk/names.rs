@@ -11,6 +11,9 @@ pub(crate) const SPARES_MAX: usize = 16;
 /// The name of the file with the replica page.
 pub(super) const REPLICA_PAGE: &str = "replica";
 
+/// The name of the staging ring.
+pub const STAGING_RING: &str = "staging.ring";
+
 /// The name of the marker of a shard that has had a replica page.
 pub(super) const REPLICATED: &str = "replicated";
 
@@ -27,12 +30,12 @@ pub(super) fn start_base_of(name: &str) -> Option<u64> {
 }
 
 /// Returns the name of the segment that begins at `base`.
-pub(crate) fn file_name(base: u64) -> String {
+pub fn file_name(base: u64) -> String {
     format!("{base:020}.log")
 }
 
 /// Returns the name of its index.
-pub(crate) fn index_name(base: u64) -> String {
+pub fn index_name(base: u64) -> String {
     format!("{base:020}.index")
 }
 
@@ -47,7 +50,7 @@ pub(crate) fn spare_name(base: u64) -> String {
 }
 
 /// Returns the base of the segment with this name.
-pub(crate) fn base_of(name: &str) -> Option<u64> {
+pub fn base_of(name: &str) -> Option<u64> {
     base_before(name, ".log")
 }
 

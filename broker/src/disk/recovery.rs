@@ -8,8 +8,8 @@
 
 use super::markers;
 use super::names::{
-    REPLICA_PAGE, SPARES_MAX, base_of, failed, file_name, index_name, spare_base_of, spare_indexes,
-    spare_name, start_base_of,
+    REPLICA_PAGE, SPARES_MAX, STAGING_RING, base_of, failed, file_name, index_name, spare_base_of,
+    spare_indexes, spare_name, start_base_of,
 };
 use super::removal::{is_leaving, remove};
 use crate::sys;
@@ -368,6 +368,19 @@ impl LogFiles for RecoveryFiles {
 
     fn write_replica_page(&mut self, block: u64, bytes: &[u8]) -> Result<(), DiskError> {
         write_replica_page(&self.folder, block, bytes)
+    }
+
+    fn ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        let path = self.folder.join(STAGING_RING);
+        match fs::read(&path) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(failed(format!("read {}", path.display()), error)),
+        }
+    }
+
+    fn remove_ring(&mut self) -> Result<(), DiskError> {
+        super::staging::remove_ring(&self.folder)
     }
 
     fn sync(&mut self) -> Result<(), DiskError> {

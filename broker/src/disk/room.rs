@@ -174,17 +174,26 @@ impl Room {
     /// Reserves space for a file of this many bytes. Returns an error if the free space would fall
     /// below the watermark.
     pub(crate) fn promise(&self, bytes: u64) -> Result<Promise<'_>, DiskError> {
+        self.reserve(bytes, || self.is_wanted.store(true, Ordering::Relaxed))
+    }
+
+    fn reserve(&self, bytes: u64, if_full: impl FnOnce()) -> Result<Promise<'_>, DiskError> {
         let before = self.promised.fetch_add(bytes, Ordering::Relaxed);
         let promise = Promise { room: self, bytes };
         let operation = || format!("reserving space for a file of {} MiB", bytes >> 20);
         let Found { free, wanted, .. } = self.look().map_err(|error| failed(operation(), error))?;
         if free < wanted.saturating_add(before).saturating_add(bytes) {
-            self.is_wanted.store(true, Ordering::Relaxed);
+            if_full();
             let (free, wanted) = (free >> 20, wanted >> 20);
             let reason = format!("{free} MiB are free, and the minimum free space is {wanted} MiB");
             return Err(failed(operation(), reason));
         }
         Ok(promise)
+    }
+
+    /// As [`Room::promise`], for a file that the broker can do without: it leaves as much again for segments.
+    pub(crate) fn promise_optional(&self, bytes: u64) -> Result<Promise<'_>, DiskError> {
+        self.reserve(2 * bytes, || ())
     }
 
     /// Whether a shard waits for space to make a segment.

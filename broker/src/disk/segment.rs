@@ -12,7 +12,7 @@
 //!   has ended, even if the process was killed. Recovery waits for it, so that no write of a dead
 //!   broker can overwrite its successor's.
 
-use super::file_check::{LOOK_EVERY, leads_to};
+use super::file_check::{LOOK_EVERY, is_gone, leads_to};
 use super::names::{failed, file_name, spare_indexes, spare_name};
 use crate::signal::Waiters;
 use crate::sys::runtime::Runtime;
@@ -176,6 +176,16 @@ impl Segment {
         Ok(())
     }
 
+    /// The same for a unit that is yet to be written to it.
+    pub(super) fn check_name(&self) -> Result<(), DiskError> {
+        let open = self.plain.borrow().clone().or_else(|| self.durable.borrow().clone());
+        match open {
+            Some(file) => self.has_its_name(&file),
+            None if self.path.exists() => Ok(()),
+            None => Err(is_gone(&self.path)),
+        }
+    }
+
     /// Returns the file for transfers.
     pub(crate) fn buffered(&self) -> Arc<Buffered> {
         Arc::clone(&self.buffered.borrow())
@@ -206,6 +216,17 @@ fn open(path: &Path, durable: bool) -> Result<File, DiskError> {
     Ok(file)
 }
 
+/// Creates a file of zeros, with its space reserved. This blocks.
+pub(super) fn create_allocated(path: &Path, bytes: u64) -> io::Result<fs::File> {
+    let mut file = fs::File::create(path)?;
+    match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+        // Some file systems allocate only blocks that are written.
+        Err(Errno::OPNOTSUPP) => drop(io::copy(&mut io::repeat(0).take(bytes), &mut file)?),
+        allocated => allocated?,
+    }
+    Ok(file)
+}
+
 /// Makes the file of a segment, from a retired one if possible. Its whole length is allocated and
 /// its name is durable. This blocks.
 fn make(folder: &Path, new: SegmentFile, spare: Option<SegmentFile>) -> io::Result<()> {
@@ -216,13 +237,7 @@ fn make(folder: &Path, new: SegmentFile, spare: Option<SegmentFile>) -> io::Resu
         // The file gets its name only with its whole length. What a crash leaves incomplete has the
         // other name, and is removed at the next start.
         let unnamed = path.with_extension("new");
-        let mut file = fs::File::create(&unnamed)?;
-        match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, new.bytes) {
-            // Some file systems allocate only blocks that are written.
-            Err(Errno::OPNOTSUPP) => drop(io::copy(&mut io::repeat(0).take(new.bytes), &mut file)?),
-            allocated => allocated?,
-        }
-        file.sync_data()?;
+        create_allocated(&unnamed, new.bytes)?.sync_data()?;
         fs::rename(&unnamed, &path)?;
     }
     fs::File::open(folder)?.sync_all()

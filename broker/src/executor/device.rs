@@ -7,11 +7,11 @@ use super::deadline::Operation;
 use super::executor::{EXECUTOR_SHIFT, Executor};
 use super::mesh::Parcel;
 use crate::disk::beside::{Done, Job};
-use crate::disk::memory::LogBlock;
+use crate::disk::memory::{LogBlock, total_bytes};
 use crate::disk::names::failed;
 use crate::disk::recovery::write_replica_page;
 use ringmq_core::index::SegmentRows;
-use ringmq_core::{BLOCK_BYTES, Block, ConnectionId, DiskError, Format, Input, Slice};
+use ringmq_core::{BLOCK_BYTES, ConnectionId, DiskError, Format, Input, Slice};
 use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ impl Executor {
         at: usize,
         write: u64,
         position: u64,
-        block: Rc<LogBlock>,
+        blocks: impl AsRef<[Rc<LogBlock>]> + 'static,
         durable: bool,
     ) {
         if let Some(error) = self.slots[at].format_failure.get() {
@@ -35,7 +35,7 @@ impl Executor {
                 executor.complete(at, Input::Written { write, result });
             });
         }
-        self.slots[at].disk.announce(position, block.bytes().len(), durable);
+        self.slots[at].disk.announce(position, total_bytes(blocks.as_ref()), durable);
         let executor = Rc::clone(self);
         let begun = Instant::now();
         let ticket = self.slots[at].deadlines.begin(begun, Operation::Write(write));
@@ -43,7 +43,7 @@ impl Executor {
             let slot = &executor.slots[at];
             let writes = &executor.state.threads.transfers.writes;
             let under_way = durable.then(|| writes.begin(slot.number));
-            let result = slot.disk.write(position, &block, durable).await;
+            let result = slot.disk.write(position, blocks.as_ref(), durable).await;
             drop(under_way);
             if durable {
                 executor.flush_took(at, begun);

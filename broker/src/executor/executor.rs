@@ -11,6 +11,7 @@ use super::link::Link;
 use super::loans::Loans;
 use super::mesh::Parcel;
 use super::repair;
+use super::staging::RingReport;
 use super::state::BrokerState;
 use crate::config::BrokerConfig;
 use crate::control::{Latency, Orders};
@@ -52,6 +53,7 @@ pub(crate) struct Slot {
     /// To the master, if the shard copies its log.
     pub(super) link: Link,
     pub(crate) disk: Rc<Disk>,
+    pub(super) ring: RingReport,
     pub(crate) latency: RefCell<Latency>,
     pub(crate) deadlines: Deadlines,
     outbox: RefCell<Outbox<LogBlock>>,
@@ -86,6 +88,7 @@ impl Slot {
             shard: RefCell::new(shard),
             link: Link::default(),
             disk,
+            ring: RingReport::default(),
             latency: RefCell::new(Latency::default()),
             deadlines: Deadlines::default(),
             outbox: RefCell::new(outbox),
@@ -298,8 +301,13 @@ impl Executor {
         for action in actions.drain(..) {
             match action {
                 Action::Write { write, position, block, durable } => {
-                    self.write(at, write, position, block, durable);
+                    self.write(at, write, position, [block], durable);
                 }
+                Action::WriteUnits { write, position, blocks, durable } => {
+                    self.write(at, write, position, blocks, durable);
+                }
+                Action::OpenRing { log_id, bytes } => self.open_ring(at, log_id, bytes),
+                Action::Stage(unit) => self.stage(at, &unit),
                 Action::RaiseFormat(format) => self.raise_format(at, format),
                 Action::Sync { sync, from, to } => self.sync(at, sync, from, to),
                 Action::MakeSegment { base, bytes } => self.make_segment(at, base, bytes),
@@ -412,6 +420,7 @@ impl Executor {
                 if slot.has_requests.take() {
                     self.drive(at, now, Input::TurnEnd);
                 }
+                self.report_staged(at, now);
             }
             self.flush();
             self.show(false);

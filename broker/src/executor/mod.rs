@@ -29,6 +29,7 @@ mod quotas;
 mod repair;
 mod serve;
 mod settings;
+mod staging;
 pub(crate) mod state;
 pub(crate) mod tick;
 
@@ -145,6 +146,10 @@ fn open_shards(
         state.live.complete(&mut config);
         config.format = state.data.format();
         config.format_max = state.data.format_max();
+        if state.rooms.all().len() > 1 {
+            // See `disk/staging.rs`.
+            config.staging_bytes = 0;
+        }
         config.replication.epoch_id = random_id();
         config.replication.replica_id = state.term.replica_id;
         config.replication.elected = state.term.elected.clone();
@@ -227,6 +232,9 @@ async fn end(executor: Rc<Executor>) {
     if executor.tasks.running() == 0 && executor.loops.running() == 0 {
         executor.loops.ended().await;
         for slot in &executor.slots {
+            if slot.has_stopped.get() && slot.shard.borrow().failure().is_none() {
+                slot.disk.discard_ring();
+            }
             slot.disk.close();
         }
     } else {

@@ -63,7 +63,7 @@ pub struct Dev {
     /// Runtime of the broker; auto takes io_uring if the host allows it, otherwise portable
     #[arg(long, value_enum, default_value_t = Runtime::Auto, env = "RINGMQ_RUNTIME", hide_env_values = true)]
     pub runtime: Runtime,
-    /// Acknowledge messages once they are durable (sync) or once the device has them (async)
+    /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
     #[arg(long, value_enum, default_value_t = Flush::Sync)]
     pub flush: Flush,
 }

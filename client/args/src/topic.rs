@@ -136,7 +136,7 @@ pub struct Settings {
     /// Retention size, as in 10GiB [default: the broker's setting]
     #[arg(long, value_parser = values::byte_count)]
     pub retention_bytes: Option<u64>,
-    /// Acknowledge messages once they are durable (sync) or once the device has them (async)
+    /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
     /// [default: the broker's setting]
     #[arg(long, value_enum)]
     pub flush: Option<Flush>,
@@ -268,7 +268,7 @@ pub struct Produce {
     /// Message group of every message: all go to one queue, in order
     #[arg(long)]
     pub group: Option<String>,
-    /// Acknowledge messages once they are durable (sync) or once the device has them (async)
+    /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
     /// [default: the topic's setting]
     #[arg(long, value_enum)]
     pub flush: Option<Flush>,

@@ -10,7 +10,7 @@ use clap::{Args, ValueEnum};
 pub enum Flush {
     /// When it survives power loss
     Sync,
-    /// When it is written to the device, before the flush
+    /// When it survives a crash of the broker, before the flush
     Async,
 }
 
@@ -53,7 +53,7 @@ pub struct Quickstart {
     /// Runtime of the broker; auto takes io_uring if the host allows it, otherwise portable
     #[arg(long, value_enum, default_value_t = Runtime::Auto, env = "RINGMQ_RUNTIME", hide_env_values = true)]
     pub runtime: Runtime,
-    /// Acknowledge messages once they are durable (sync) or once the device has them (async)
+    /// Acknowledge messages once they are durable (sync) or before they are flushed (async)
     #[arg(long, value_enum, default_value_t = Flush::Sync)]
     pub flush: Flush,
     /// Number of requests in flight

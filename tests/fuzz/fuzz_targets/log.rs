@@ -1,8 +1,8 @@
-//! A segment of a log.
+//! A segment of a log, and a staging ring.
 #![no_main]
 
-use ringmq_core::SegmentFile;
 use ringmq_core::offline::{Check, Walk};
+use ringmq_core::{RingLayout, SegmentFile, StagedUnits};
 use std::ops::ControlFlow;
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
@@ -20,4 +20,10 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     };
     let mut walk = Walk::new(None, Check::Everything);
     let _ = walk.segment(file, &mut read, &mut |_| ControlFlow::Continue(()));
+
+    let _ = StagedUnits::read(bytes, None);
+    let mut ring = RingLayout { log_id: 1, key: 0, bytes: file.bytes }.header();
+    ring.resize(4096, 0);
+    ring.extend_from_slice(&segment);
+    StagedUnits::read(&ring, None).expect("the header is whole").overlay(0, &mut segment);
 });

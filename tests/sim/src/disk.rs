@@ -9,10 +9,12 @@
 //! - what was not told to have ended may land whole, in part or not at all;
 //! - the log is only appended to: a write over bytes that this life of the shard wrote already is a violation,
 //!   as is one outside a segment that is ready;
-//! - what lies beside the log, and goes with it, is in `beside`; the replica page is in `page`.
+//! - what lies beside the log, and goes with it, is in `beside`; the replica page is in `page`, the
+//!   staging ring in `ring`.
 
 mod beside;
 mod page;
+mod ring;
 mod room;
 mod units;
 
@@ -21,6 +23,7 @@ use crate::random::Random;
 use crate::{Verdict, violation};
 use beside::Beside;
 pub use beside::IndexFault;
+pub use ring::Staging;
 use ringmq_core::index::SegmentRows;
 use ringmq_core::seam::{BLOCK_BYTES, Block, DiskError, SegmentFile};
 use std::collections::BTreeMap;
@@ -137,6 +140,7 @@ pub struct Disk {
     beside: Beside,
     /// Blocks of the replica page; empty: there is none.
     page: Vec<u8>,
+    ring: ring::Ring,
     reuses_removed: bool,
     random: Random,
 }
@@ -155,6 +159,7 @@ impl Disk {
             last_written: None,
             beside: Beside::default(),
             page: Vec::new(),
+            ring: ring::Ring::default(),
             reuses_removed: false,
             random,
         }
@@ -184,7 +189,7 @@ impl Disk {
         self.in_flight.is_empty()
     }
 
-    /// Whether the record of message `id` lies at `position`: on the medium, or else as reads see it.
+    /// Whether the record of message `id` lies at `position`: on the medium, or else after a kill.
     pub fn holds(&self, position: u64, id: &[u8; 16], durable: bool) -> bool {
         let Some((base, segment)) = self.segments.range(..=position).next_back() else {
             return false;
@@ -193,6 +198,7 @@ impl Disk {
         let at = (position - base) as usize;
         // Where the record's header has its message id: see schema's record.rs.
         bytes.get(at + 64..at + 80).is_some_and(|found| found == id)
+            || !durable && self.ring.holds(position + 64, id)
     }
 
     /// Begins an operation; it is answered by [`Disk::finish`] with the number returned.
@@ -373,6 +379,7 @@ impl Disk {
                 _ => {}
             }
         }
+        self.crash_ring(kind);
         self.written.clear();
         for cached in &mut self.cached {
             cached.forsaken = false;

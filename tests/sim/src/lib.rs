@@ -69,6 +69,8 @@ pub struct Summary {
     pub acked: u64,
     /// Disk operations that failed, as the plan had it.
     pub failed_operations: u64,
+    /// Units copied to a staging ring.
+    pub staged: u64,
     /// Segments made.
     pub segments: u64,
     /// Indexes written while shards served, those spoiled between lives, and units of the log spoiled there.
@@ -122,6 +124,7 @@ impl std::ops::AddAssign for Summary {
         self.popped += other.popped;
         self.acked += other.acked;
         self.failed_operations += other.failed_operations;
+        self.staged += other.staged;
         self.segments += other.segments;
         self.indexes += other.indexes;
         self.spoiled += other.spoiled;

@@ -1,6 +1,7 @@
 //! Blocks of the simulated world: plain vectors, handed out with stale content.
 
 use ringmq_core::seam::{Block, Memory};
+use std::rc::Rc;
 
 /// What fresh blocks hold: whoever relies on zeros is found out.
 const STALE: u8 = 0xa7;
@@ -15,6 +16,12 @@ impl SimBlock {
     /// A block that holds `bytes`.
     pub fn holding(bytes: Vec<u8>) -> SimBlock {
         SimBlock { bytes }
+    }
+
+    /// One block of the units of `Action::WriteUnits`.
+    pub fn joined(blocks: &[Rc<SimBlock>]) -> Rc<SimBlock> {
+        let units: Vec<&[u8]> = blocks.iter().map(|block| block.bytes()).collect();
+        Rc::new(SimBlock::holding(units.concat()))
     }
 }
 

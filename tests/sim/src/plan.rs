@@ -380,8 +380,9 @@ pub(crate) fn config(shards: u16, random: &mut Random) -> ShardConfig {
     config.hole_bytes_min = *random.pick(&[4 << 10, 16 << 10]);
     config.tail_cache_bytes = *random.pick(&[16 << 10, 64 << 10, 512 << 10]);
     config.async_flush_ms = *random.pick(&[20, 100, 500]);
-    // Follows from another: one more draw would change every seed.
+    // These follow from others: one more draw would change every seed.
     config.async_flush_bytes = 200 * config.async_flush_ms as usize;
+    config.staging_bytes = [0, 32 << 10, 64 << 10, 256 << 10][config.units_in_flight % 4];
     // Reads beside all others would change every seed.
     config.scrub_rate = 0;
     config.idle_mark_ms = *random.pick(&[20, 100, 500]);

@@ -33,6 +33,10 @@ pub enum Bug {
     TailBlockLost,
     /// Everything that was written last is gone after a restart.
     TailUnitLost,
+    /// A copy to the staging ring is reported and not done.
+    StagingPretended,
+    /// A restart does not replay the staging ring.
+    RingIgnored,
     /// A bit of a read is wrong.
     ReadBitFlipped,
     /// A read brings another place of the log.
@@ -136,6 +140,8 @@ impl Bug {
         Bug::WriteMisdirected,
         Bug::TailBlockLost,
         Bug::TailUnitLost,
+        Bug::StagingPretended,
+        Bug::RingIgnored,
         Bug::ReadBitFlipped,
         Bug::ReadStale,
         Bug::OffsetTwice,
@@ -281,6 +287,11 @@ impl Planted {
         }
     }
 
+    /// Whether a unit does not reach the staging ring.
+    pub fn pretends_staging(&mut self) -> bool {
+        self.strikes(Bug::StagingPretended, 2)
+    }
+
     /// Whether a write lands at the wrong place.
     pub fn misdirects(&mut self) -> bool {
         self.strikes(Bug::WriteMisdirected, 5)
@@ -374,6 +385,9 @@ impl Planted {
     /// Before a restart.
     pub fn restarts(&mut self, disk: &mut Disk) {
         self.committed_before.append(&mut self.committed);
+        if self.strikes(Bug::RingIgnored, 1) {
+            disk.remove_ring();
+        }
         if self.strikes(Bug::IndexForgotten, 1) {
             let last = disk.indexes().pop();
             last.into_iter().for_each(|base| disk.forget_index(base));

@@ -65,7 +65,7 @@ fn simulation_seeds_are_clean() {
     }
     ringmq_sim::say(format_args!(
         "simulation: {} seeds clean, {} crashes ({} power losses), {} acknowledged messages checked, \
-         {} records read back, {} lost with the power as allowed, {} commits, {} popped, {} of them acknowledged, {} in order, {} left out by filters, {} failed disk operations, {} segments, \
+         {} records read back, {} lost with the power as allowed, {} commits, {} popped, {} of them acknowledged, {} in order, {} left out by filters, {} failed disk operations, {} units staged, {} segments, \
          {} indexes, {} spoiled, {} units spoiled, {} transactions begun, {} ends, {} questions, {} tables read, {} transfers, {} expired, {} retired, {} holes, {} events",
         count - failures.len() as u64,
         total.crashes,
@@ -79,6 +79,7 @@ fn simulation_seeds_are_clean() {
         total.ordered,
         total.left_out,
         total.failed_operations,
+        total.staged,
         total.segments,
         total.indexes,
         total.spoiled,

@@ -2,10 +2,10 @@
 //!
 //! The file system on a loop-mounted image is shut down under load (`xfs_io -x -c shutdown`: whatever was not
 //! synced is gone, extents and sizes included), mounted again, and the broker started on what is left. What was
-//! acknowledged SYNC before the power went must be there.
+//! acknowledged SYNC before the power went must be there, and so must what was acknowledged ASYNC and flushed since.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::durability::{Load, restart};
+use ringmq_tests::durability::{Load, restart, wait_for_ring};
 use ringmq_tests::server::BrokerOptions;
 use ringmq_tests::wait::eventually;
 use std::path::{Path, PathBuf};
@@ -69,12 +69,25 @@ fn power_loss_loses_nothing_acknowledged() {
     let disk = Disk::make(folder.path());
     let options = BrokerOptions::new("broker-a", &disk.mount.join("data")).on_each_runtime();
     let mut broker = options[0].start();
-    let load = Load::new(&broker, 4, false);
+    let mut load = Load::new(&broker, 4, false);
     for cycle in 0..cycles {
+        let is_async = cycle % 4 >= 2;
+        load.async_thirds = if is_async { 3 } else { 0 };
         let producers = load.start(broker.address());
+        if is_async {
+            wait_for_ring(&options[0]);
+        }
         load.wait_for(20 + cycle * 53 % 700);
         // The list comes first: what is acknowledged while the power goes may be either.
         let ends = load.snapshot();
+        if is_async {
+            // The simulation checks the 500 ms: here they depend on the machine's load.
+            load.wait_until_durable(broker.address(), &ends);
+            // Writeback leaves pages of different ages.
+            let ring = options[0].data_dir.join("shard-0000/staging.ring");
+            std::fs::File::open(ring).unwrap().sync_data().unwrap();
+            load.wait_for(cycle * 29 % 200);
+        }
         disk.lose_power();
         broker.kill();
         producers.join();

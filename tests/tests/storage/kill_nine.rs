@@ -4,18 +4,23 @@
 //! before it: both read and write the same files.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use ringmq_tests::durability::{Load, restart};
+use ringmq_tests::durability::{Load, restart, wait_for_ring};
 use ringmq_tests::server::BrokerOptions;
 
 #[test]
 fn kill_nine_loses_nothing_acknowledged() {
-    let cycles = ringmq_tests::rounds("RINGMQ_KILLS", 60, 200);
+    let cycles = ringmq_tests::rounds("RINGMQ_KILLS", 60, 500);
     let folder = tempfile::tempdir().unwrap();
     let options = BrokerOptions::new("broker-a", folder.path()).on_each_runtime();
     let mut broker = options[0].start();
-    let load = Load::new(&broker, 4, true);
+    let mut load = Load::new(&broker, 4, true);
     for cycle in 0..cycles {
+        // Beside SYNC messages, few ASYNC ones are only in the staging ring.
+        load.async_thirds = if cycle % 4 < 2 { 3 } else { 1 };
         let producers = load.start(broker.address());
+        if load.async_thirds == 3 {
+            wait_for_ring(&options[0]);
+        }
         load.wait_for(20 + cycle * 37 % 400);
         broker.kill();
         producers.join();

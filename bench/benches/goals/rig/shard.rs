@@ -209,6 +209,9 @@ impl LoneShard {
                     }
                     Action::Transfer { .. }
                     | Action::Retire { .. }
+                    | Action::OpenRing { .. }
+                    | Action::Stage(_)
+                    | Action::WriteUnits { .. }
                     | Action::Peer { .. }
                     | Action::Topic(_)
                     | Action::User(_)

@@ -22,6 +22,20 @@ impl<M: Memory> Context<M> {
         }
     }
 
+    /// Asks for the staging ring once an ASYNC message or a pop waits for the device. A `sync_master`
+    /// gains nothing from it, because it waits for the disks of its slaves.
+    pub(crate) fn open_ring_if_wanted(&mut self, out: &mut Outbox<M::Block>) {
+        if self.waiting.gains_from_staging()
+            && self.log.may_open_ring(self.now)
+            && !self.config.replication.waits
+            && !self.stopping
+            && self.may_write(Format::STAGING)
+        {
+            self.raise_format(Format::STAGING, out);
+            self.log.open_ring(out);
+        }
+    }
+
     /// Records that messages were purged or handled. Returns the end of the record.
     pub(crate) fn append_removals(&mut self, all: &[Removal], out: &mut Outbox<M::Block>) -> u64 {
         self.raise_format(Format::REMOVALS, out);

@@ -1,4 +1,4 @@
-//! Steps that wait for the log: answers and other work due when a position is written or durable.
+//! Steps that wait for the log: answers and other work due when a position is staged or durable.
 
 use crate::peer::{Ownership, WholeRegistry};
 use crate::request::{ReplyTo, push_answer};
@@ -150,7 +150,7 @@ pub(crate) struct Waiting {
     acknowledged: List,
     /// Wait for the watermark: the records must be durable.
     durable: List,
-    /// Wait for `written`: the device must have taken the records.
+    /// Wait for `staged`: the records must survive `kill -9`.
     taken: List,
 }
 
@@ -162,6 +162,12 @@ impl Waiting {
     /// Batches acknowledged with another status than `SendOk`.
     pub(crate) fn weaker(&self) -> u64 {
         self.acknowledged.weaker + self.taken.weaker
+    }
+
+    /// Whether an ASYNC message or a pop waits. Commits alone are not worth a staging ring.
+    pub(crate) fn gains_from_staging(&self) -> bool {
+        self.taken.acknowledgements > 0
+            || matches!(self.taken.steps.back(), Some((_, Step::Then(Then::Popped(_)))))
     }
 
     fn list(&mut self, durable: bool) -> &mut List {
@@ -206,8 +212,8 @@ impl Waiting {
         last.max(position + 1)
     }
 
-    /// Runs `then` when everything below `end` is durable or, if `durable` is false, when the
-    /// device has taken it.
+    /// Runs `then` when everything below `end` is durable or, if `durable` is false, when it
+    /// is staged.
     pub(crate) fn push(&mut self, end: u64, durable: bool, then: Then) {
         self.list(durable).push(end, Step::Then(then));
     }

@@ -212,6 +212,8 @@ impl<M: Memory> Follower<M> {
             Input::Connected { .. }
             | Input::Authenticated { .. }
             | Input::Synced { .. }
+            | Input::RingReady { .. }
+            | Input::Staged { .. }
             | Input::Peer { .. }
             | Input::Routes(_)
             | Input::ChangeSettings(_)

@@ -7,7 +7,7 @@ use crate::follow::readers::Readers;
 use crate::follow::take::Writes;
 use crate::follow::{Follower, Heard, Link};
 use crate::log::error::OpenError;
-use crate::log::recovery::{Copied, recover_copy};
+use crate::log::recovery::{Copied, recover_copy, replay_ring};
 use crate::log::replica_page::PageFile;
 use crate::position::LogPosition;
 use crate::replicate::cut::finish_cut;
@@ -31,6 +31,7 @@ impl<M: Memory> Follower<M> {
         check_config(&config)?;
         let ids = (config.log_id, config.replication.replica_id);
         let mut page = PageFile::open(files, ids)?;
+        replay_ring(&config, files)?;
         let has_crashed = page.exists && page.page.leads;
         let cut_bytes = finish_cut(&mut page, files)?;
         let Copied { segments, end, epoch, torn_bytes, has_torn_tail, last_hole } =

@@ -225,7 +225,7 @@ fn answer_commit<M: Memory>(
     };
     // A commit that changes nothing may repeat one whose record is still on its way: answer after
     // that.
-    if moved.is_empty() && cx.log.written() >= cx.log.appended() {
+    if moved.is_empty() && cx.log.staged() >= cx.log.appended() {
         cx.answer(asker, out, build);
         return;
     }

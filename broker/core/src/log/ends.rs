@@ -1,6 +1,6 @@
 //! How far a log has come.
 //!
-//! Invariant: watermark <= flushed <= written <= next, and each only rises.
+//! Invariant: watermark <= flushed <= written <= staged <= next, and each only rises.
 
 use crate::position::LogPosition;
 
@@ -8,6 +8,7 @@ use crate::position::LogPosition;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ends {
     next: LogPosition,
+    staged: LogPosition,
     written: LogPosition,
     flushed: LogPosition,
     watermark: LogPosition,
@@ -16,12 +17,17 @@ pub(crate) struct Ends {
 impl Ends {
     /// For a log that is durable up to `end`.
     pub(crate) fn new(end: LogPosition) -> Ends {
-        Ends { next: end, written: end, flushed: end, watermark: end }
+        Ends { next: end, staged: end, written: end, flushed: end, watermark: end }
     }
 
     /// Where the next unit begins.
     pub(crate) fn next(&self) -> LogPosition {
         self.next
+    }
+
+    /// End of what survives `kill -9`: the device or the staging ring has it.
+    pub(crate) fn staged(&self) -> LogPosition {
+        self.staged
     }
 
     /// End of what the device has taken.
@@ -50,6 +56,13 @@ impl Ends {
         let Ends { next, written, .. } = *self;
         assert!((written..=next).contains(&to), "written moves from {written} up to {next}: {to}");
         self.written = to;
+        self.move_staged(to);
+    }
+
+    /// The device and the ring may overtake each other.
+    pub(super) fn move_staged(&mut self, to: LogPosition) {
+        assert!(to <= self.next, "staged moves up to {}: {to}", self.next);
+        self.staged = self.staged.max(to);
     }
 
     pub(super) fn move_flushed(&mut self, to: LogPosition) {

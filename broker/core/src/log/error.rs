@@ -40,6 +40,15 @@ pub enum OpenError {
         /// What is wrong.
         what: String,
     },
+    /// The staging ring cannot be used.
+    #[error(
+        "the file staging.ring {what}. Nothing was changed; restore it, or remove it to give up \
+         the ASYNC messages of the last 500 ms before the broker ended"
+    )]
+    Ring {
+        /// What is wrong.
+        what: &'static str,
+    },
     /// A slave that has not copied its whole log cannot lead.
     #[error(
         "this replica had begun to {what}, and has only a part of the log. Nothing was changed; start it as a slave \

@@ -7,36 +7,35 @@ use crate::position::LogPosition;
 use crate::seam::{Action, BLOCK_BYTES, Memory, Now, Outbox};
 
 impl<M: Memory> Log<M> {
-    /// The device took a unit.
-    pub(crate) fn written_unit(&mut self, write: u64, now: Now) {
+    /// The device took the units of a write.
+    pub(crate) fn written_units(&mut self, write: u64) {
         let Some(front) = self.units.front().map(|unit| unit.id) else { return };
-        let Some(unit) = write.checked_sub(front).and_then(|i| self.units.get_mut(i as usize))
-        else {
-            return;
-        };
-        assert!(matches!(unit.state, State::Writing), "a write ends once");
-        unit.state = State::Written;
-        unit.synced = unit.durable;
+        let Some(index) = write.checked_sub(front).map(|index| index as usize) else { return };
+        let Some(first) = self.units.get(index) else { return };
+        assert_eq!(first.state, State::Writing(write), "a write ends once");
         self.in_flight -= 1;
-        self.small_in_flight -= usize::from(unit.small);
-        if !unit.synced {
-            if self.unsynced == 0 {
-                self.unsynced_since_us = now.mono_us;
+        self.small_in_flight -= usize::from(first.small);
+        for unit in self.units.range_mut(index..).take_while(|it| it.state == State::Writing(write))
+        {
+            unit.state = State::Written;
+            unit.synced = unit.durable;
+            if !unit.synced {
+                self.unsynced += 1;
+                self.unsynced_bytes += unit.bytes;
             }
-            self.unsynced += 1;
-            self.unsynced_bytes += unit.bytes;
         }
-        while let Some(unit) = self.units.get(self.taken) {
+        while let Some(unit) = self.units.get_mut(self.taken) {
             if !matches!(unit.state, State::Written) {
                 break;
             }
             self.ends.move_written(LogPosition(unit.end()));
+            unit.block = None;
             self.taken += 1;
         }
     }
 
     /// A sync ended: the units that it covered are durable.
-    pub(crate) fn synced(&mut self, sync: u64, now: Now) {
+    pub(crate) fn synced(&mut self, sync: u64) {
         if self.sync != Some(sync) {
             return;
         }
@@ -48,8 +47,6 @@ impl<M: Memory> Log<M> {
                 self.unsynced_bytes -= unit.bytes;
             }
         }
-        // Units written while the sync ran have waited at most as long as it took.
-        self.unsynced_since_us = now.mono_us;
     }
 
     /// Advances `flushed`, and the watermark up to `limit`, where the other replicas end. `visit` gets
@@ -62,6 +59,7 @@ impl<M: Memory> Log<M> {
             let Some(unit) = self.units.pop_front() else { break };
             self.ends.move_flushed(LogPosition(unit.end()));
             self.durable_units -= usize::from(unit.durable);
+            self.staging.count_flushed(unit.bytes);
             self.taken -= 1;
             self.submitted -= 1;
             self.hidden.push_back((unit.end(), unit.touched));
@@ -87,13 +85,17 @@ impl<M: Memory> Log<M> {
     /// Begins a sync if anything needs one: durable records that follow plain ones, a consumer
     /// (`wanted`), a full segment, or the time or bytes after which ASYNC messages must be durable.
     pub(crate) fn sync_if_due(&mut self, wanted: bool, now: Now, out: &mut Outbox<M::Block>) {
+        if wanted {
+            self.staging.await_durable(self.ends.next().0, now);
+            self.submit(now, out);
+        }
         if self.sync.is_some() || self.unsynced == 0 || self.failed.is_some() {
             return;
         }
         let durable_behind =
             self.durable_units > 0 || self.open.as_ref().is_some_and(|open| open.durable);
-        let due = now.mono_us >= self.unsynced_since_us + self.limits.async_flush_us
-            || self.unsynced_bytes >= self.limits.async_flush_bytes;
+        let due = self.sync_due_us().is_some_and(|due| now.mono_us >= due)
+            || self.unsynced_bytes >= self.sync_after_bytes(now);
         if !(wanted || durable_behind || due || self.seal_waits()) {
             return;
         }
@@ -110,6 +112,16 @@ impl<M: Memory> Log<M> {
         self.sync = Some(sync);
         self.figures.syncs += 1;
         out.actions.push(Action::Sync { sync, from, to });
+    }
+
+    /// The age of a unit at which its sync begins. The other half of the promised time is the disk's.
+    pub(super) fn sync_after_us(&self) -> u64 {
+        self.limits.async_flush_us / 2
+    }
+
+    fn sync_due_us(&self) -> Option<u64> {
+        let oldest = self.units.front().filter(|_| self.unsynced > 0 && self.sync.is_none())?;
+        Some(oldest.closed_us + self.sync_after_us())
     }
 
     /// Writes `flushed` into the log if no unit did so for a while (with `at_once`, immediately):
@@ -139,7 +151,7 @@ impl<M: Memory> Log<M> {
         open.durable = true;
         self.open = Some(open);
         self.close(now);
-        self.submit(out);
+        self.submit(now, out);
     }
 
     fn mark_is_owed(&self) -> bool {
@@ -151,11 +163,10 @@ impl<M: Memory> Log<M> {
         if self.failed.is_some() {
             return None;
         }
-        let sync = (self.unsynced > 0 && self.sync.is_none())
-            .then(|| self.unsynced_since_us + self.limits.async_flush_us);
+        let sync = self.sync_due_us();
         let mark = (self.mark_is_owed() && self.is_quiet())
             .then(|| self.last_unit_us + self.limits.idle_mark_us);
-        sync.into_iter().chain(mark).chain(self.segment_retry_us).min()
+        sync.into_iter().chain(self.write_due_us()).chain(mark).chain(self.segment_retry_us).min()
     }
 
     /// Stops all writing for good.

@@ -1,7 +1,7 @@
 //! The log of one shard: write units, group commit, and how far the log is durable.
 //!
 //! Invariants:
-//! - `flushed <= written <= appended`, and each only rises;
+//! - `flushed <= written <= staged <= appended`, and each only rises;
 //! - up to `written`, the device has taken every write. Up to `flushed`, every write was durable by
 //!   itself or is covered by a sync that began after it ended: on disks with FUA, a durable write
 //!   does not flush the plain writes before it;
@@ -19,9 +19,12 @@ mod flush;
 pub(crate) mod gathered;
 pub(crate) mod recovery;
 pub mod replica_page;
+pub(crate) mod ring_file;
 pub(crate) mod room;
 pub(crate) mod salvage;
 mod segments;
+mod staging;
+mod submit;
 pub(crate) mod tail;
 mod unit;
 
@@ -31,10 +34,11 @@ use crate::clock::Clock;
 use crate::config::ShardConfig;
 use crate::index::{NO_QUEUE, OrderRow, PLACE_BYTES, Pages, SegmentRows, TimerRow};
 use crate::log::ends::Ends;
+use crate::log::staging::Staging;
 use crate::log::tail::Tail;
 use crate::log::unit::{Mark, OpenUnit, State, Unit};
 use crate::position::LogPosition;
-use crate::seam::{Action, BLOCK_BYTES, Block, Memory, Now, Outbox, SpareMemory, Stamp};
+use crate::seam::{BLOCK_BYTES, Block, Memory, Now, Outbox, SpareMemory, Stamp};
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::limits::LENIENT_COUNT_MAX;
 use ringmq_schema::record::{
@@ -117,6 +121,7 @@ pub(crate) struct LogFigures {
     pub(crate) unit_bytes: u64,
     pub(crate) padding_bytes: u64,
     pub(crate) syncs: u64,
+    pub(crate) staged_bytes: u64,
 }
 
 /// Where a record goes in its segment. The position in its header is set.
@@ -186,6 +191,7 @@ pub(crate) struct Log<M: Memory> {
     /// Why, until a segment was created.
     segment_failure: Option<String>,
     ends: Ends,
+    staging: Staging,
     open: Option<OpenUnit<M::Block>>,
     /// Units that are closed but not flushed, by position. Their ids have no gaps.
     units: VecDeque<Unit<M::Block>>,
@@ -199,10 +205,9 @@ pub(crate) struct Log<M: Memory> {
     /// The sync under way.
     sync: Option<u64>,
     next_sync: u64,
-    /// Units that the device has taken but that are not durable, and since when.
+    /// Units that the device has taken but that are not durable.
     unsynced: usize,
     unsynced_bytes: usize,
-    unsynced_since_us: u64,
     durable_units: usize,
     /// Highest `flushed` in the header of any closed unit.
     marked: u64,
@@ -210,6 +215,8 @@ pub(crate) struct Log<M: Memory> {
     content_end: u64,
     last_unit_us: u64,
     backlog_bytes: usize,
+    /// Of closed units that were not handed to the device yet, staged or not.
+    unsubmitted_bytes: usize,
     unit_hint_bytes: usize,
     spare_touched: Vec<Vec<Touched>>,
     /// Of units that are durable here but not on all replicas: each unit's end, and its queues.
@@ -279,6 +286,7 @@ impl<M: Memory> Log<M> {
             segment_retry_us: None,
             segment_failure: None,
             ends: Ends::new(LogPosition(end)),
+            staging: Staging::new(config),
             open: None,
             units: VecDeque::new(),
             submitted: 0,
@@ -290,12 +298,12 @@ impl<M: Memory> Log<M> {
             next_sync: 0,
             unsynced: 0,
             unsynced_bytes: 0,
-            unsynced_since_us: 0,
             durable_units: 0,
             marked: 0,
             content_end: 0,
             last_unit_us: now.mono_us,
             backlog_bytes: 0,
+            unsubmitted_bytes: 0,
             unit_hint_bytes: BLOCK_BYTES,
             spare_touched: Vec::new(),
             hidden: VecDeque::new(),
@@ -324,6 +332,10 @@ impl<M: Memory> Log<M> {
     /// How far the log has come.
     pub(crate) fn ends(&self) -> &Ends {
         &self.ends
+    }
+
+    pub(crate) fn staged(&self) -> u64 {
+        self.ends.staged().0
     }
 
     pub(crate) fn written(&self) -> u64 {
@@ -363,7 +375,7 @@ impl<M: Memory> Log<M> {
         self.failed.as_deref()
     }
 
-    /// Bytes that were not handed to the device yet.
+    /// Bytes that neither the device nor the staging ring has got yet.
     pub(crate) fn backlog_bytes(&self) -> usize {
         self.backlog_bytes + self.open.as_ref().map_or(0, |open| open.used)
     }
@@ -525,7 +537,7 @@ impl<M: Memory> Log<M> {
                 return;
             }
             self.close(now);
-            self.submit(out);
+            self.submit(now, out);
         }
         let need = (UNIT_HEADER_BYTES + bytes).next_multiple_of(BLOCK_BYTES);
         let mut remaining = self.find_segment(need, now, out);
@@ -572,9 +584,12 @@ impl<M: Memory> Log<M> {
             id: self.next_unit,
             position: open.position,
             bytes,
+            used: open.used,
+            closed_us: now.mono_us,
+            is_staged: false,
             block: Some(Rc::clone(&block)),
             durable: open.durable,
-            small: bytes < self.limits.small_unit_bytes,
+            small: false,
             state: State::Closed,
             synced: false,
             sync: None,
@@ -587,9 +602,13 @@ impl<M: Memory> Log<M> {
         }
         if content {
             self.content_end = unit.end();
+            if unit.durable {
+                self.staging.await_durable(unit.end(), now);
+            }
         }
         self.last_unit_us = now.mono_us;
         self.backlog_bytes += bytes;
+        self.unsubmitted_bytes += bytes;
         self.durable_units += usize::from(unit.durable);
         self.figures.units += 1;
         self.figures.unit_bytes += bytes as u64;
@@ -618,52 +637,6 @@ impl<M: Memory> Log<M> {
             log_id: self.log_id,
             snapshot: self.snapshot,
             epoch_id: self.epoch_id,
-        }
-    }
-
-    fn submit(&mut self, out: &mut Outbox<M::Block>) {
-        while self.failed.is_none()
-            && self.submitted < self.units.len()
-            && self.in_flight < self.limits.units_in_flight
-        {
-            let unit = &self.units[self.submitted];
-            let ready = self.segment_of(unit.position).is_some_and(|segment| segment.ready);
-            if !ready {
-                return;
-            }
-            let unit = &mut self.units[self.submitted];
-            let Some(block) = unit.block.take() else { return };
-            unit.state = State::Writing;
-            self.submitted += 1;
-            self.in_flight += 1;
-            self.small_in_flight += usize::from(unit.small);
-            self.backlog_bytes -= unit.bytes;
-            out.actions.push(Action::Write {
-                write: unit.id,
-                position: unit.position,
-                block,
-                durable: unit.durable,
-            });
-        }
-    }
-
-    /// Hands to the device what may go. Only a few small units are in flight at a time. A larger
-    /// unit goes when it is long enough for the number of units in flight: the more there are, the
-    /// longer it must be. So a fast device gets records at once, and one that is behind gets a few
-    /// full units instead of many small ones. Meanwhile records collect in the open unit.
-    pub(crate) fn pump(&mut self, now: Now, out: &mut Outbox<M::Block>) {
-        self.submit(out);
-        let Some(open) = &self.open else { return };
-        if self.submitted < self.units.len() || self.in_flight >= self.limits.units_in_flight {
-            return;
-        }
-        let may_go = match open.used < self.limits.small_unit_bytes {
-            true => self.small_in_flight < self.limits.small_units_in_flight,
-            false => open.used >= self.limits.goes_at(self.in_flight),
-        };
-        if may_go {
-            self.close(now);
-            self.submit(out);
         }
     }
 }

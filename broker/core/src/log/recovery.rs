@@ -14,9 +14,11 @@
 //! bytes never join the log (promise: prefix).
 
 mod copied;
+mod ring;
 mod scan;
 
 pub(crate) use copied::{Copied, Replayed, recover_copy, replay_copy};
+pub(crate) use ring::replay_ring;
 pub(crate) use scan::check_first_block;
 
 use crate::config::ShardConfig;

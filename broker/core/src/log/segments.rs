@@ -191,7 +191,7 @@ impl<M: Memory> Log<M> {
             return;
         }
         self.close(now);
-        self.submit(out);
+        self.submit(now, out);
         self.find_segment(BLOCK_BYTES, now, out);
         let Some(segment) = self.segment_of(self.ends.next().0) else { return };
         if segment.base < self.ends.next().0 {
@@ -250,6 +250,6 @@ impl<M: Memory> Log<M> {
         open.seal = true;
         self.open = Some(open);
         self.close(now);
-        self.submit(out);
+        self.submit(now, out);
     }
 }

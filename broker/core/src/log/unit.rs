@@ -88,7 +88,8 @@ impl<B: Block> OpenUnit<B> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Closed,
-    Writing,
+    /// In the write with this number, which is the id of its first unit.
+    Writing(u64),
     Written,
 }
 
@@ -98,9 +99,16 @@ pub(crate) struct Unit<B> {
     pub(crate) id: u64,
     pub(crate) position: u64,
     pub(crate) bytes: usize,
-    /// The block, until it is handed to the device.
+    /// Its length without the padding.
+    pub(crate) used: usize,
+    /// No record of it was acknowledged before this time.
+    pub(crate) closed_us: u64,
+    /// It was copied to the staging ring before it was handed to the device.
+    pub(crate) is_staged: bool,
+    /// The block, until `written` has passed it.
     pub(crate) block: Option<Rc<B>>,
     pub(crate) durable: bool,
+    /// It is the first unit of a small write.
     pub(crate) small: bool,
     pub(crate) state: State,
     /// Whether it is durable: by its own write, or by a sync that began after that write ended.
@@ -111,6 +119,11 @@ pub(crate) struct Unit<B> {
 }
 
 impl<B> Unit<B> {
+    /// Its block, for the device or the staging ring.
+    pub(crate) fn shared(&self) -> Rc<B> {
+        Rc::clone(self.block.as_ref().expect("a unit has its block until it is written"))
+    }
+
     pub(crate) fn end(&self) -> u64 {
         self.position + self.bytes as u64
     }

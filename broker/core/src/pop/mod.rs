@@ -259,7 +259,7 @@ impl<B: Block> Poppers<B> {
                     self.answers.insert(number, answer);
                     cx.log.tail.hold();
                     cx.waiting.push(end, true, Then::Popped(number));
-                } else if cx.log.written() < end {
+                } else if cx.log.staged() < end {
                     // Even without changes the answer depends on earlier ones, which the device may
                     // not have yet.
                     let number = self.number();
@@ -272,7 +272,7 @@ impl<B: Block> Poppers<B> {
         }
     }
 
-    /// Sends an answer: the device has taken the record of what it hands out.
+    /// Sends an answer: the record of what it hands out survives `kill -9`.
     pub(crate) fn popped<M: Memory<Block = B>>(
         &mut self,
         cx: &mut Context<M>,

@@ -7,7 +7,7 @@ use crate::seam::{Memory, Outbox};
 use crate::shard::Shard;
 
 impl<M: Memory> Shard<M> {
-    /// Runs every step whose records are written, or durable if the step needs that.
+    /// Runs every step whose records are staged, or durable if the step needs that.
     pub(super) fn answer_waiting(&mut self, out: &mut Outbox<M::Block>) {
         if self.cx.log.failed().is_some() {
             return;
@@ -40,15 +40,16 @@ impl<M: Memory> Shard<M> {
     /// Up to where answers are due. A `sync_master` waits for its slaves with every message.
     fn reached(&self) -> Reached {
         let (log, settings) = (&self.cx.log, &self.cx.config.replication);
-        let (written, watermark) = (log.written(), log.watermark());
+        let staged = log.staged();
+        let watermark = log.watermark();
         let status = self.replicas.status(settings);
         // Without a lease, another master may have been elected that lacks these messages.
         match settings.waits || !self.replicas.has_lease(settings, self.cx.now) {
             true => {
-                let taken = written.min(self.replicas.limit(&self.cx).0);
+                let taken = staged.min(self.replicas.limit(&self.cx).0);
                 Reached { taken, acknowledged: watermark, watermark, status }
             }
-            false => Reached { taken: written, acknowledged: log.flushed(), watermark, status },
+            false => Reached { taken: staged, acknowledged: log.flushed(), watermark, status },
         }
     }
 

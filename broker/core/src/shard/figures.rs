@@ -65,6 +65,7 @@ impl<M: Memory> Shard<M> {
             padding_bytes: log.padding_bytes,
             log_bytes: self.cx.log.bytes().saturating_sub(self.cx.state.holes.bytes()),
             syncs: log.syncs,
+            staged_bytes: log.staged_bytes,
             queues: self.cx.state.queues.len() as u64,
             topics: self.cx.state.registry.topics().len() as u64,
             active_groups: self.groups.groups.values().filter(|g| !g.members.is_empty()).count()

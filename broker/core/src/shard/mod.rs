@@ -118,12 +118,17 @@ impl<M: Memory> Shard<M> {
                 self.settle(out);
             }
             Input::Written { write, result: Ok(()) } => {
-                self.cx.log.written_unit(write, now);
+                self.cx.log.written_units(write);
                 self.cx.log.pump(now, out);
                 self.settle(out);
             }
+            Input::RingReady { result } => self.cx.log.ring_ready(result.is_ok(), now),
+            Input::Staged { end, result } => {
+                self.cx.log.staged_units(end, result.ok(), now, out);
+                self.settle(out);
+            }
             Input::Synced { sync, result: Ok(()) } => {
-                self.cx.log.synced(sync, now);
+                self.cx.log.synced(sync);
                 self.settle(out);
             }
             Input::SegmentReady { base, result: Ok(()) } => {
@@ -633,6 +638,7 @@ impl<M: Memory> Shard<M> {
             queue.visible = offset.min(queue.next).max(queue.visible);
             woken.append(&mut queue.waiting);
         });
+        self.cx.open_ring_if_wanted(out);
         self.answer_waiting(out);
         let appended = self.cx.log.appended();
         loop {

@@ -164,6 +164,7 @@ impl<M: Memory> Shard<M> {
         check_config(&config)?;
         let ids = (config.log_id, config.replication.replica_id);
         let mut page = PageFile::open(files, ids)?;
+        recovery::replay_ring(&config, files)?;
         match page.page.task {
             Task::None => {}
             // It was promoted meanwhile. Everything that all replicas had lies before the cut.

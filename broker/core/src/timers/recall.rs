@@ -89,7 +89,7 @@ impl Timers {
         cx.check_writing()?;
         self.check_jobs(cx)?;
         let key = Key { due_ms: request.due_ms(), position };
-        if position >= cx.log.written() || !position.is_multiple_of(8) {
+        if position >= cx.log.staged() || !position.is_multiple_of(8) {
             return Err(not_pending());
         }
         let most = cx.config.timers_recalled;

@@ -5,12 +5,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Segments by base, their indexes, and the replica page.
+/// Segments by base, their indexes, the replica page, and the staging ring.
 #[derive(Clone, Default)]
 pub struct Files(
     pub Rc<RefCell<BTreeMap<u64, Vec<u8>>>>,
     pub Rc<RefCell<BTreeMap<u64, Vec<u8>>>>,
     pub Rc<RefCell<Vec<u8>>>,
+    pub Rc<RefCell<Option<Vec<u8>>>>,
 );
 
 impl Files {
@@ -19,6 +20,11 @@ impl Files {
         let (base, file) = files.range_mut(..=position).next_back().expect("a segment");
         let at = (position - base) as usize;
         file[at..at + bytes.len()].copy_from_slice(bytes);
+    }
+
+    pub fn write_ring(&self, at: u64, bytes: &[u8]) {
+        let mut ring = self.3.borrow_mut();
+        ring.as_mut().expect("a ring")[at as usize..][..bytes.len()].copy_from_slice(bytes);
     }
 
     pub fn read_at(&self, position: u64, out: &mut [u8]) {
@@ -77,6 +83,13 @@ impl LogFiles for Files {
         page[block as usize * BLOCK_BYTES..][..BLOCK_BYTES].copy_from_slice(bytes);
         Ok(())
     }
+    fn ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        Ok(self.3.borrow().clone())
+    }
+    fn remove_ring(&mut self) -> Result<(), DiskError> {
+        self.3.take();
+        Ok(())
+    }
     fn sync(&mut self) -> Result<(), DiskError> {
         Ok(())
     }
@@ -89,6 +102,7 @@ impl Files {
         copy.0.replace(self.0.borrow().clone());
         copy.1.replace(self.1.borrow().clone());
         copy.2.replace(self.2.borrow().clone());
+        copy.3.replace(self.3.borrow().clone());
         copy
     }
 }
@@ -143,5 +157,11 @@ impl LogFiles for Limited {
     }
     fn sync(&mut self) -> Result<(), DiskError> {
         self.call()?.sync()
+    }
+    fn ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        self.files.ring()
+    }
+    fn remove_ring(&mut self) -> Result<(), DiskError> {
+        self.call()?.remove_ring()
     }
 }

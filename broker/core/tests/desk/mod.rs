@@ -10,7 +10,7 @@ use ringmq_core::offline::{self, Report};
 use ringmq_core::peer::PeerMessage;
 use ringmq_core::{
     Action, Block, DiskError, Finding, Input, Left, LogFiles, NoReplicas, Now, OtherReplicas,
-    Outbox, SegmentFile, Shard, ShardConfig,
+    Outbox, RingLayout, SegmentFile, Shard, ShardConfig,
 };
 use ringmq_schema::admin::{
     CreateTopic, CreateTopicArgs, DeleteTopic, DeleteTopicArgs, Topic, TopicAnswer, TopicArgs,
@@ -79,6 +79,9 @@ pub struct Desk {
     pub held: Vec<u64>,
     pub writes: Vec<(u64, usize, bool)>,
     pub syncs: usize,
+    /// How long a copy to the staging ring takes. Without a time it fails, and so does a new ring.
+    pub staging_us: Option<u64>,
+    ring: Option<RingLayout>,
     pub reads: usize,
     pub index_reads: usize,
     pub index_bytes: u64,
@@ -232,6 +235,8 @@ impl Desk {
             held: Vec::new(),
             writes: Vec::new(),
             syncs: 0,
+            staging_us: None,
+            ring: None,
             reads: 0,
             index_reads: 0,
             index_bytes: 0,
@@ -319,7 +324,33 @@ impl Desk {
                     }
                     self.names.push((watch.name)(&action));
                 }
+                let action = match action {
+                    Action::WriteUnits { write, position, blocks, durable } => {
+                        Action::Write { write, position, block: SimBlock::joined(&blocks), durable }
+                    }
+                    other => other,
+                };
                 match action {
+                    Action::WriteUnits { .. } => unreachable!("they were joined"),
+                    Action::OpenRing { log_id, bytes } => {
+                        let result = self.staging_us.ok_or_else(unreadable).map(|_| {
+                            let layout =
+                                self.ring.insert(RingLayout { log_id, key: !0 / 7, bytes });
+                            self.files.3.replace(Some(vec![0; layout.file_bytes() as usize]));
+                            self.files.write_ring(0, &layout.header());
+                        });
+                        next.push(Input::RingReady { result });
+                    }
+                    Action::Stage(unit) => {
+                        let placed = self.ring.unwrap().place(&unit, |at, pieces| {
+                            self.staging_us.ok_or_else(unreadable)?;
+                            self.files.write_ring(at, &pieces.concat());
+                            Ok(())
+                        });
+                        let end = unit.position + unit.block.bytes().len() as u64;
+                        let result = placed.map(|()| self.staging_us.unwrap());
+                        next.push(Input::Staged { end, result });
+                    }
                     Action::Write { write, position, block, durable } => {
                         self.files.write(position, block.bytes());
                         self.writes.push((position, block.bytes().len(), durable));

@@ -100,6 +100,19 @@ impl Runtime {
         }
     }
 
+    /// The same for several buffers, one after the other.
+    pub(crate) async fn write_vectored(
+        &self,
+        file: &Rc<File>,
+        buffers: Vec<Rc<DmaBuffer>>,
+        at: u64,
+    ) -> io::Result<usize> {
+        match &self.engine {
+            Engine::IoUring(ring) => ring.write_vectored(file, buffers, at).await,
+            Engine::Portable => portable::write_vectored(&self.threads, file, buffers, at).await,
+        }
+    }
+
     /// Fills a buffer up to the end of the file. Position and length must be whole device blocks.
     pub(crate) async fn read(
         &self,

@@ -122,6 +122,28 @@ pub(super) async fn write(
     hold(call, (Rc::clone(file), buffer)).await.0
 }
 
+/// The same for several buffers, one after the other.
+pub(super) async fn write_vectored(
+    threads: &Threads,
+    file: &Rc<File>,
+    buffers: Vec<Rc<DmaBuffer>>,
+    at: u64,
+) -> io::Result<usize> {
+    let memory = |it: &Rc<DmaBuffer>| Memory { start: it.as_ptr().cast_mut(), bytes: it.len() };
+    let memories: Vec<Memory> = buffers.iter().map(memory).collect();
+    let number = Number::of(file);
+    let call = threads.begin(move || {
+        let slices = memories.iter().map(|memory| {
+            // SAFETY: the buffers are held until the call has ended, and nobody writes to them.
+            let bytes = unsafe { std::slice::from_raw_parts(memory.start, memory.bytes) };
+            io::IoSlice::new(bytes)
+        });
+        let slices: Vec<_> = slices.collect();
+        again(|| rustix::io::pwritev(number.file(), &slices, at))
+    });
+    hold(call, (Rc::clone(file), buffers)).await.0
+}
+
 /// Fills a buffer up to the end of the file.
 pub(super) async fn read(
     threads: &Threads,

@@ -63,6 +63,7 @@ const CALLS_OFF: u64 = 1 << 63;
 #[derive(Debug)]
 enum Held {
     File { _file: Rc<File>, _buffer: Option<Rc<DmaBuffer>> },
+    Vectored { _file: Rc<File>, _buffers: Vec<Rc<DmaBuffer>>, _vectors: Vec<libc::iovec> },
     Socket { _socket: Rc<Socket> },
 }
 
@@ -153,6 +154,25 @@ impl Ring {
         let entry =
             opcode::Write::new(types::Fd(file.as_fd().as_raw_fd()), start, bytes).offset(at);
         self.begin_now(entry.build(), file, Some(buffer)).await
+    }
+
+    /// The same for several buffers, one after the other.
+    pub(crate) async fn write_vectored(
+        self: &Rc<Self>,
+        file: &Rc<File>,
+        buffers: Vec<Rc<DmaBuffer>>,
+        at: u64,
+    ) -> io::Result<usize> {
+        let vector = |buffer: &Rc<DmaBuffer>| libc::iovec {
+            iov_base: buffer.as_ptr().cast_mut().cast(),
+            iov_len: buffer.len(),
+        };
+        let vectors: Vec<_> = buffers.iter().map(vector).collect();
+        let fd = types::Fd(file.as_fd().as_raw_fd());
+        let entry = opcode::Writev::new(fd, vectors.as_ptr(), vectors.len() as u32).offset(at);
+        self.is_urgent.set(true);
+        let held = Held::Vectored { _file: Rc::clone(file), _buffers: buffers, _vectors: vectors };
+        self.begin(entry.build(), held).await
     }
 
     /// Fills a buffer up to the end of the file. Position and length must be whole device blocks.

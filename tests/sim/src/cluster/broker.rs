@@ -2,7 +2,7 @@
 //! polls have connections of their own.
 
 use crate::clock::Clock;
-use crate::disk::{CrashKind, Device, Disk, Fill, Op};
+use crate::disk::{CrashKind, Device, Disk, Fill, Op, Staging};
 use crate::memory::{SimBlock, SimMemory};
 use crate::random::Random;
 use crate::world::recovery::Files;
@@ -181,6 +181,17 @@ pub(super) fn carry_out<'a>(
         Action::Write { write, position, block, durable } => {
             run(Op::Write { write, position, block, durable, covers: 0 })?;
             Input::Written { write, result: Ok(()) }
+        }
+        Action::WriteUnits { write, position, blocks, durable } => {
+            let block = SimBlock::joined(&blocks);
+            return carry_out(disk, Action::Write { write, position, block, durable });
+        }
+        Action::OpenRing { log_id, bytes } => {
+            disk.open_ring(log_id, bytes);
+            return Ok(disk.ring_input());
+        }
+        Action::Stage(unit) => {
+            return disk.stage(&unit, Staging::Takes(2)).map(|()| disk.ring_input());
         }
         Action::Sync { sync, from, to } => {
             run(Op::Sync { sync, from, to, covers: 0 })?;

@@ -1,4 +1,4 @@
-//! How full a disk is: segments with all that was asked for, less their holes, and indexes.
+//! How full a disk is: segments with all that was asked for, less their holes, indexes and the ring.
 
 use super::{Disk, Op};
 use ringmq_core::seam::BLOCK_BYTES;
@@ -7,7 +7,8 @@ impl Disk {
     /// Bytes in use.
     pub fn used(&self) -> u64 {
         let segments: usize = self.segments.values().map(|segment| segment.view.len()).sum();
-        (segments + self.beside.index_bytes() - self.beside.holes_made() * BLOCK_BYTES) as u64
+        (segments + self.ring.bytes() + self.beside.index_bytes()
+            - self.beside.holes_made() * BLOCK_BYTES) as u64
     }
 
     /// Whether an operation under way finds no room. Files are made whole; an index takes what is left.

@@ -170,6 +170,9 @@ impl World {
         self.brokers[broker].core = Some(core);
         match before {
             Some(before) => {
+                if self.planted.is(Bug::RingOutlivesCut) {
+                    self.brokers[broker].disk.take_ring_of(&before);
+                }
                 self.check_start(broker, &before)?;
                 if self.elections.is_some() && figures.cut_bytes > 0 && self.served_by == broker {
                     // Another one was elected, and it has the log of that one now.

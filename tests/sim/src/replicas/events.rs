@@ -16,6 +16,8 @@ pub(super) enum Happens {
     Done {
         op: u64,
     },
+    /// The next report of its staging ring.
+    Ring,
     /// The next request of a client comes in.
     Request {
         client: usize,

@@ -368,6 +368,10 @@ impl World {
                 // An earlier one was armed since.
                 Happens::Tick { .. } => Ok(()),
                 Happens::Done { op } => self.done(broker, op),
+                Happens::Ring => {
+                    let input = self.brokers[broker].disk.ring_input();
+                    input.map_or(Ok(()), |input| self.feed(broker, input))
+                }
                 Happens::Request { client } => self.request(broker, client),
                 Happens::Connect => self.connect(broker),
                 Happens::Closed { link } => self.closed(broker, link),

@@ -41,6 +41,8 @@ pub enum Bug {
     CutIsForgotten,
     /// A segment that was cut off becomes a later one, with all it holds.
     CutIsReused,
+    /// A former master keeps its staging ring, so units that it has cut off return.
+    RingOutlivesCut,
     /// A slave cuts off what all replicas had.
     CutsBelowWatermark,
     /// The master no longer waits for a slave, and operators are not told.
@@ -110,6 +112,7 @@ impl Bug {
         Bug::CutsTooLittle,
         Bug::CutIsForgotten,
         Bug::CutIsReused,
+        Bug::RingOutlivesCut,
         Bug::CutsBelowWatermark,
         Bug::ShrinksUntold,
         Bug::EmptyIsPromoted,

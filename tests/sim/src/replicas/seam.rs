@@ -3,7 +3,7 @@
 use super::World;
 use super::compare::has_old_units;
 use super::events::Happens;
-use crate::disk::{CrashKind, Op};
+use crate::disk::{CrashKind, Op, Staging};
 use crate::memory::SimBlock;
 use crate::world::seam::describe;
 use crate::{Verdict, violation};
@@ -78,6 +78,25 @@ impl World {
                     self.judge.written(block.bytes());
                 }
                 self.start(broker, Op::Write { write, position, block, durable, covers: 0 })
+            }
+            Action::WriteUnits { write, position, blocks, durable } => {
+                let block = SimBlock::joined(&blocks);
+                self.carry_out(
+                    broker,
+                    Action::Write { write, position, block, durable },
+                    heads,
+                    slices,
+                )
+            }
+            Action::OpenRing { log_id, bytes } => {
+                self.brokers[broker].disk.open_ring(log_id, bytes);
+                self.later(broker, self.plan.device_us, Happens::Ring);
+                Ok(())
+            }
+            Action::Stage(unit) => {
+                self.trace(|| format!("broker {broker} stages {}", unit.position));
+                self.later(broker, 3, Happens::Ring);
+                self.brokers[broker].disk.stage(&unit, Staging::Takes(2))
             }
             Action::Sync { sync, from, to } => {
                 self.start(broker, Op::Sync { sync, from, to, covers: 0 })

@@ -42,6 +42,11 @@ pub(super) enum Event {
         shard: u16,
         op: u64,
     },
+    /// The next report of a staging ring.
+    Ring {
+        life: u32,
+        shard: u16,
+    },
     /// A write is reported whose operation has not ended (only planted bugs do).
     Reported {
         life: u32,

@@ -238,6 +238,10 @@ impl World {
                 return self.feed(shard, Input::Tick);
             }
             Event::DiskDone { life, shard, op } if now(life) => return self.disk_done(shard, op),
+            Event::Ring { life, shard } if now(life) => {
+                let input = self.shards[usize::from(shard)].disk.ring_input();
+                return input.map_or(Ok(()), |input| self.feed(shard, input));
+            }
             Event::Reported { life, shard, write } if now(life) => {
                 return self.feed(shard, Input::Written { write, result: Ok(()) });
             }

@@ -144,6 +144,16 @@ impl LogFiles for Files<'_> {
         Ok(())
     }
 
+    fn ring(&mut self) -> Result<Option<Vec<u8>>, DiskError> {
+        Ok(self.disk.ring_file().map(<[u8]>::to_vec))
+    }
+
+    fn remove_ring(&mut self) -> Result<(), DiskError> {
+        self.call("remove the ring")?;
+        self.disk.remove_ring();
+        Ok(())
+    }
+
     fn sync(&mut self) -> Result<(), DiskError> {
         self.call("sync")?;
         self.disk.sync_all();

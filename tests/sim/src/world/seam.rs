@@ -2,7 +2,7 @@
 
 use super::events::Event;
 use super::{World, trace};
-use crate::disk::Op;
+use crate::disk::{Op, Staging};
 use crate::memory::SimBlock;
 use crate::talk::parse;
 use crate::{Verdict, violation};
@@ -99,6 +99,27 @@ impl World {
                 }
                 self.start(shard, Op::Write { write, position, block, durable, covers: 0 })
             }
+            Action::WriteUnits { write, position, blocks, durable } => {
+                let block = SimBlock::joined(&blocks);
+                self.carry_out(
+                    shard,
+                    Action::Write { write, position, block, durable },
+                    heads,
+                    slices,
+                )
+            }
+            Action::OpenRing { log_id, bytes } => {
+                self.shards[usize::from(shard)].disk.open_ring(log_id, bytes);
+                self.report_ring(shard, self.plan.device_us);
+                Ok(())
+            }
+            Action::Stage(unit) => {
+                let how = self.staging();
+                trace!(self, "shard {shard} stages {}: {how:?}", unit.position);
+                self.oracle.summary.staged += 1;
+                self.report_ring(shard, 3);
+                self.shards[usize::from(shard)].disk.stage(&unit, how)
+            }
             Action::Sync { sync, from, to } => {
                 self.start(shard, Op::Sync { sync, from, to, covers: 0 })
             }
@@ -154,6 +175,24 @@ impl World {
                 Ok(())
             }
         }
+    }
+
+    fn staging(&mut self) -> Staging {
+        let faults = self.living.faults;
+        if self.planted.pretends_staging() {
+            Staging::IsPretended
+        } else if faults.beside > 0 && self.random.once_in(10 * faults.beside) {
+            Staging::Fails
+        } else if faults.slow > 0 && self.random.once_in(faults.slow) {
+            Staging::Takes(10_000)
+        } else {
+            Staging::Takes(2)
+        }
+    }
+
+    fn report_ring(&mut self, shard: u16, within_us: u64) {
+        let at_us = self.clock.mono_us() + self.random.between(1, within_us);
+        self.events.at(at_us, Event::Ring { life: self.life, shard });
     }
 
     pub(super) fn start(&mut self, shard: u16, mut op: Op) -> Verdict {
@@ -270,7 +309,9 @@ impl World {
         slot.faulted |= matches!(op, Op::Write { .. } | Op::Sync { .. } | Op::Make { .. });
         // promise: ack-is-durable. After a failed write or sync nothing is written any more.
         if !slot.poisoned {
-            let is_write = |action: &&Action<SimBlock>| matches!(action, Action::Write { .. });
+            let is_write = |action: &&Action<SimBlock>| {
+                matches!(action, Action::Write { .. } | Action::WriteUnits { .. })
+            };
             slot.earlier_writes = slot.out.actions.iter().filter(is_write).count();
         }
         slot.poisoned |= matches!(op, Op::Write { .. } | Op::Sync { .. });

@@ -215,7 +215,11 @@ impl Journal {
             topic,
             queue,
             records: 1,
-            flush: produce::Flush::Sync,
+            flush: if world.sets[to.0].is_only_killed() {
+                produce::Flush::Async
+            } else {
+                produce::Flush::Sync
+            },
             ..Default::default()
         };
         let Some(response) =

@@ -113,6 +113,11 @@ impl Set {
         self.nodes.len() as u32 / u32::from(self.shards)
     }
 
+    /// Whether it never loses its power or its master, so that ASYNC messages must survive too.
+    pub(super) fn is_only_killed(&self) -> bool {
+        self.replicas() == 1 && self.nodes[0].config.log_id.is_multiple_of(3)
+    }
+
     pub(super) fn lacks_slave(&self) -> bool {
         self.nodes[self.shards.into()..].iter().any(|it| it.core.is_none())
     }
@@ -184,6 +189,7 @@ impl Set {
             && !self.lacks_slave()
             && masters.iter().flat_map(|it| &it.core).all(|it| it.figures().in_sync > 1);
         let kind = *self.random.pick(&[CrashKind::Kill, CrashKind::PowerLoss]);
+        let kind = if self.is_only_killed() { CrashKind::Kill } else { kind };
         for node in &mut self.nodes {
             node.core = None;
             node.disk.crash(kind);

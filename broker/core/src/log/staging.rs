@@ -1,0 +1,237 @@
+//! Which units are copied to the staging ring, so that they can be acknowledged before the device has
+//! them. All others are acknowledged at `written`. `ring_file` has the file's format.
+//!
+//! Invariants:
+//! - every unit between `written` and `staged` is in the ring, and its segment exists;
+//! - space in the ring is reused, and the ring is replaced, only below `written`;
+//! - no more is staged than the disk has lately flushed in half of `async_flush`, and nothing while a
+//!   flush is overdue. So the promised time counts from the acknowledgement, on a slow disk too.
+
+use crate::config::ShardConfig;
+use crate::log::Log;
+use crate::log::unit::{OpenUnit, State};
+use crate::position::LogPosition;
+use crate::seam::{Action, BLOCK_BYTES, Memory, Now, Outbox, StagedUnit};
+use ringmq_schema::record::UNIT_HEADER_BYTES;
+
+/// Pause before a ring that failed is created again.
+const RETRY_US: u64 = 10_000_000;
+/// A copy that takes this long has waited for the disk, and so has the whole executor.
+const STALL_US: u64 = 10_000;
+/// Staging then pauses for this many times as long, which bounds the share of such waits.
+const STALL_FACTOR: u64 = 10;
+/// The window has at least this many full units, and is flushed in as many parts.
+const WINDOW_PARTS: u64 = 4;
+/// Without a ring, the log is synced after this many bytes: a longer sync delays the writes that
+/// acknowledgements wait for.
+const UNSTAGED_SYNC_BYTES: usize = 1 << 20;
+/// For this long after a wait for durability, another one is expected.
+const CONTENDED_US: u64 = 1_000_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RingState {
+    Absent,
+    Opening,
+    Open,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(super) struct Staging {
+    state: RingState,
+    ring_bytes: u64,
+    /// Before this time, the ring is neither created nor written.
+    resume_us: u64,
+    /// Id of the unit after the last one that was handed to the ring.
+    next_unit: u64,
+    /// A SYNC record or a consumer waits until the log is durable up to here.
+    awaited: u64,
+    contended_until_us: u64,
+    /// End of the last staged mark, which is written without delay.
+    released: u64,
+    /// The number of the present period of time, and the bytes flushed in it and in the one before.
+    period: u64,
+    period_bytes: u64,
+    previous_bytes: u64,
+}
+
+impl Staging {
+    pub(super) fn new(config: &ShardConfig) -> Staging {
+        let bytes = config.staging_bytes.min(config.segment_bytes);
+        Staging {
+            state: RingState::Absent,
+            ring_bytes: bytes.next_multiple_of(BLOCK_BYTES as u64),
+            resume_us: 0,
+            next_unit: 0,
+            awaited: 0,
+            released: 0,
+            contended_until_us: 0,
+            period: 0,
+            period_bytes: 0,
+            previous_bytes: 0,
+        }
+    }
+
+    /// Somebody waits until the log is durable up to `end`.
+    pub(super) fn await_durable(&mut self, end: u64, now: Now) {
+        self.awaited = end;
+        self.contended_until_us = now.mono_us + CONTENDED_US;
+    }
+
+    pub(super) fn is_awaited(&self, position: u64) -> bool {
+        position < self.awaited
+    }
+
+    pub(super) fn count_flushed(&mut self, bytes: usize) {
+        self.period_bytes += bytes as u64;
+    }
+
+    fn begin_period(&mut self, period: u64) {
+        if period != self.period {
+            let bytes = std::mem::take(&mut self.period_bytes);
+            self.previous_bytes = if period == self.period + 1 { bytes } else { 0 };
+            self.period = period;
+        }
+    }
+
+    fn fail(&mut self, now: Now) {
+        self.state = RingState::Absent;
+        self.resume_us = now.mono_us + RETRY_US;
+    }
+}
+
+impl<M: Memory> Log<M> {
+    /// Whether [`Log::open_ring`] may be called.
+    pub(crate) fn may_open_ring(&self, now: Now) -> bool {
+        let staging = &self.staging;
+        staging.state == RingState::Absent
+            && staging.ring_bytes > 0
+            && now.mono_us >= staging.resume_us
+            && self.units.get(self.taken).is_none_or(|unit| unit.id >= staging.next_unit)
+            && self.segment_failure.is_none()
+            && self.failed.is_none()
+    }
+
+    pub(crate) fn open_ring(&mut self, out: &mut Outbox<M::Block>) {
+        self.staging.state = RingState::Opening;
+        out.actions.push(Action::OpenRing { log_id: self.log_id, bytes: self.staging.ring_bytes });
+    }
+
+    pub(crate) fn ring_ready(&mut self, is_open: bool, now: Now) {
+        match is_open {
+            true => self.staging.state = RingState::Open,
+            false => self.staging.fail(now),
+        }
+    }
+
+    /// The ring has the units up to `end`. Without a time, it has failed.
+    pub(crate) fn staged_units(
+        &mut self,
+        end: u64,
+        took_us: Option<u64>,
+        now: Now,
+        out: &mut Outbox<M::Block>,
+    ) {
+        if self.staging.state != RingState::Open {
+            return;
+        }
+        let Some(took_us) = took_us else {
+            self.staging.fail(now);
+            return self.submit(now, out);
+        };
+        self.ends.move_staged(LogPosition(end));
+        if took_us >= STALL_US {
+            self.staging.resume_us = now.mono_us + STALL_FACTOR * took_us;
+        }
+    }
+
+    /// Copies closed units to the ring, in order, up to the first that cannot be.
+    pub(super) fn stage(&mut self, now: Now, out: &mut Outbox<M::Block>) {
+        if self.staging.state != RingState::Open {
+            return;
+        }
+        self.staging.begin_period(now.mono_us / self.sync_after_us().max(1));
+        for index in self.first_unstaged()..self.units.len() {
+            let unit = &self.units[index];
+            // SYNC records gain nothing from a copy. Marks and seals must not hold up what follows.
+            let is_sync = unit.durable && unit.used > UNIT_HEADER_BYTES;
+            if is_sync || !self.can_stage(unit.position, unit.bytes, now) {
+                return;
+            }
+            let unit = &mut self.units[index];
+            if unit.state == State::Closed {
+                unit.is_staged = true;
+                self.backlog_bytes -= unit.bytes;
+                if unit.durable {
+                    self.staging.released = unit.end();
+                }
+            }
+            self.staging.next_unit = unit.id + 1;
+            self.figures.staged_bytes += unit.bytes as u64;
+            let block = unit.shared();
+            out.actions.push(Action::Stage(StagedUnit {
+                position: unit.position,
+                block,
+                used: unit.used,
+            }));
+        }
+    }
+
+    /// Whether the ring would take the open unit.
+    pub(super) fn can_stage_open(&self, open: &OpenUnit<M::Block>, now: Now) -> bool {
+        self.staging.state == RingState::Open
+            && !open.durable
+            && self.first_unstaged() == self.units.len()
+            && self.can_stage(open.position, open.used.next_multiple_of(BLOCK_BYTES), now)
+    }
+
+    /// Index of the first unit that neither the ring nor the device has.
+    fn first_unstaged(&self) -> usize {
+        let front = self.units.front().map_or(self.next_unit, |unit| unit.id);
+        (self.staging.next_unit.saturating_sub(front) as usize).max(self.taken)
+    }
+
+    fn can_stage(&self, position: u64, bytes: usize, now: Now) -> bool {
+        let end = position + bytes as u64;
+        let keeps_up = self.units.front().is_none_or(|oldest| {
+            now.mono_us < oldest.closed_us + self.limits.async_flush_us / 4 * 3
+        });
+        let unflushed = end - self.units.front().map_or(position, |oldest| oldest.position);
+        keeps_up
+            && unflushed <= self.window_bytes(now)
+            && end - self.written_to().0 <= self.staging.ring_bytes
+            && now.mono_us >= self.staging.resume_us
+            && self.failed.is_none()
+            && self.segment_of(position).is_some_and(|segment| segment.ready)
+    }
+
+    /// How far `staged` may be ahead of `flushed`. A SYNC record waits for all of it.
+    fn window_bytes(&self, now: Now) -> u64 {
+        let staging = &self.staging;
+        let least = WINDOW_PARTS * self.limits.unit_bytes as u64;
+        match now.mono_us < staging.contended_until_us {
+            true => least,
+            false => least.max(staging.period_bytes).max(staging.previous_bytes),
+        }
+    }
+
+    /// After this many written bytes the log is synced.
+    pub(super) fn sync_after_bytes(&self, now: Now) -> usize {
+        let bytes = match self.staging.state {
+            RingState::Open => (self.window_bytes(now) / WINDOW_PARTS) as usize,
+            RingState::Absent | RingState::Opening => UNSTAGED_SYNC_BYTES,
+        };
+        bytes.min(self.limits.async_flush_bytes)
+    }
+
+    /// For how long the staged unit at this position waits for others to be written with.
+    pub(super) fn hold_us(&self, position: u64) -> u64 {
+        let staging = &self.staging;
+        let is_needed = staging.is_awaited(position) || position < staging.released;
+        if is_needed || staging.state != RingState::Open {
+            0
+        } else {
+            self.limits.async_flush_us / 5
+        }
+    }
+}
