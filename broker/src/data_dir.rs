@@ -42,6 +42,8 @@ pub const LOCK: &str = "lock";
 pub const FORMAT_MAX: &str = "format-max";
 /// The names of the other brokers.
 pub const PEERS: &str = "peers";
+/// The brokers that were retired or forgotten.
+pub const REMOVED_PEERS: &str = "peers.removed";
 /// The folder for the messages that shards truncate.
 pub const TRUNCATED: &str = "truncated";
 

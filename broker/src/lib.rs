@@ -39,7 +39,7 @@ mod visitor;
 /// The names in a data directory, for tools that read one.
 pub mod file_names {
     pub use crate::config::live::CHANGES;
-    pub use crate::data_dir::{FORMAT_MAX, IDENTITY, LOCK, PEERS, TRUNCATED};
+    pub use crate::data_dir::{FORMAT_MAX, IDENTITY, LOCK, PEERS, REMOVED_PEERS, TRUNCATED};
     pub use crate::disk::names::{STAGING_RING, base_of, file_name, index_name};
     pub use crate::shard_folders::{COMPLETE, name as shard_name};
 }

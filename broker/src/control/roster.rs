@@ -4,6 +4,7 @@
 
 use super::shared::lock;
 use crate::clock::Clock;
+use crate::data_dir::{PEERS, REMOVED_PEERS};
 use crate::directory::replace_file;
 use anyhow::Context;
 use ringmq_core::exchange::Peers;
@@ -12,9 +13,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-
-/// Extension of the file with [`Peers::removed`].
-const REMOVED: &str = "removed";
 
 /// Shares the broker's peers between threads, and stores their names.
 #[derive(Debug)]
@@ -47,7 +45,7 @@ impl Roster {
     /// Reads the file. See [`Peers::new`] for `waits`.
     pub(super) fn open(&self, file: Option<PathBuf>, waits: bool) -> anyhow::Result<()> {
         let (names, removed) = match &file {
-            Some(path) => (read_names(path)?, read_names(&path.with_extension(REMOVED))?),
+            Some(path) => (read_names(path)?, read_names(&path.with_file_name(REMOVED_PEERS))?),
             None => Default::default(),
         };
         *self.peers() = Peers::new(&names, waits, self.now_us());
@@ -85,11 +83,11 @@ impl Roster {
     pub(crate) fn store(&self) -> anyhow::Result<()> {
         let file = lock(&self.file);
         let (names, removed) = self.with(|peers, _| (peers.names(), peers.removed().clone()));
-        let files = [(REMOVED, removed, &self.stored_removed), ("", names, &self.stored)];
-        for (extension, names, stored) in files {
+        let files = [(REMOVED_PEERS, removed, &self.stored_removed), (PEERS, names, &self.stored)];
+        for (name, names, stored) in files {
             if let Some(path) = file.as_ref().filter(|_| names != *lock(stored)) {
                 let text: String = names.iter().flat_map(|name| [name, "\n"]).collect();
-                replace_file(&path.with_extension(extension), &text)?;
+                replace_file(&path.with_file_name(name), &text)?;
             }
             *lock(stored) = names;
         }

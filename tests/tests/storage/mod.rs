@@ -9,4 +9,5 @@ mod readable_offsets;
 mod retention;
 mod salvage;
 mod several_disks;
+mod staging;
 mod stored;

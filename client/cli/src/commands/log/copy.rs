@@ -18,9 +18,10 @@ use std::path::Path;
 use std::time::Instant;
 
 use ringmq_args::{Copy, Global};
+use ringmq_broker::file_names::IDENTITY;
 use ringmq_terminal::failure::Failure;
 
-use super::directory::{Directory, IDENTITY, OPTIONAL_FILES, failure};
+use super::directory::{Directory, OPTIONAL_FILES, failure};
 use super::scan::{self, Scanned};
 use super::shard_copy::ShardCopy;
 use super::verify;

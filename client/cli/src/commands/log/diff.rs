@@ -2,8 +2,6 @@
 //!
 //! What only one side still keeps is left out: segments that the other has deleted, and holes.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use ringmq_args::Global;
@@ -14,6 +12,7 @@ use ringmq_terminal::output::{self, Column, bytes};
 use serde::Serialize;
 
 use super::directory::{Directory, ShardFolder, failure};
+use super::segment_reader::SegmentReader;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 struct Row {
@@ -82,7 +81,7 @@ fn shard(a: &ShardFolder, b: &ShardFolder) -> Result<Row, Failure> {
         else {
             continue;
         };
-        let sides = (Side::open(*file, path)?, Side::open(*other, other_path)?);
+        let sides = (Side::open(a, *file, path)?, Side::open(b, *other, other_path)?);
         let log_id = a.log.map(|log| log.id);
         if row.why.is_none() {
             compare(log_id, &sides, &mut row);
@@ -94,19 +93,20 @@ fn shard(a: &ShardFolder, b: &ShardFolder) -> Result<Row, Failure> {
 /// One file of a segment.
 struct Side {
     file: SegmentFile,
-    open: File,
+    open: SegmentReader,
 }
 
 impl Side {
-    fn open(file: SegmentFile, path: &Path) -> Result<Side, Failure> {
-        let open = File::open(path).map_err(|error| failure(path, &error))?;
+    fn open(folder: &ShardFolder, file: SegmentFile, path: &Path) -> Result<Side, Failure> {
+        let open = SegmentReader::open(path, file.base, &folder.staged)
+            .map_err(|error| failure(path, &error))?;
         Ok(Side { file, open })
     }
 
     /// Bytes of the log; `None`: they are not there.
     fn read(&self, position: u64, bytes: usize) -> Option<Vec<u8>> {
         let mut out = vec![0; bytes];
-        self.open.read_exact_at(&mut out, position - self.file.base).ok()?;
+        self.open.read(position, &mut out).ok()?;
         Some(out)
     }
 

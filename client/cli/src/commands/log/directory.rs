@@ -3,23 +3,24 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use ringmq_args::Global;
-use ringmq_core::SegmentFile;
+use ringmq_broker::file_names::{
+    CHANGES, COMPLETE, FORMAT_MAX, IDENTITY, LOCK, PEERS, REMOVED_PEERS, base_of, shard_name,
+};
 use ringmq_core::offline::Log;
+use ringmq_core::{SegmentFile, StagedUnits};
 use ringmq_terminal::failure::{Exit, Failure};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
+use super::segment_reader::staged_units;
+
 /// The newest known format of a data directory.
 const FORMAT: u32 = ringmq_core::Format::NEWEST.0;
-pub(super) const IDENTITY: &str = "ringmq.toml";
-pub(super) const LOCK: &str = "lock";
-/// Exists when every shard has had a log.
-const COMPLETE: &str = "complete";
 /// Small files that belong in a backup, if they exist.
-pub(super) const OPTIONAL_FILES: [&str; 4] =
-    ["config-set.toml", "format-max", "peers", "peers.removed"];
+pub(super) const OPTIONAL_FILES: [&str; 4] = [CHANGES, FORMAT_MAX, PEERS, REMOVED_PEERS];
 const ADVICE: &str =
     "name the data directory of a broker, which has a ringmq.toml, or one of its shard-NNNN";
 
@@ -43,6 +44,8 @@ pub(super) struct ShardFolder {
     pub(super) log: Option<Log>,
     /// Sorted by base.
     pub(super) segments: Vec<(SegmentFile, PathBuf)>,
+    /// What its staging ring had before the segments were listed.
+    pub(super) staged: Arc<StagedUnits>,
     /// The identity names this folder, but it does not exist, or has lost its log.
     pub(super) missing: bool,
 }
@@ -82,7 +85,7 @@ impl Directory {
         if let Some(identity) = identity(path)? {
             let shards = (0..identity.shards)
                 .map(|shard| {
-                    let folder = path.join(format!("shard-{shard:04}"));
+                    let folder = path.join(shard_name(shard));
                     ShardFolder::open(&folder, u32::from(shard), Some(&identity))
                 })
                 .collect::<Result<_, Failure>>()?;
@@ -132,11 +135,12 @@ impl ShardFolder {
 
     fn open(path: &Path, shard: u32, identity: Option<&Identity>) -> Result<ShardFolder, Failure> {
         let log = identity.and_then(|identity| identity.log(shard));
+        let staged = staged_units(path, log.map(|log| log.id))?;
         let (mut segments, path) = (Vec::new(), path.to_owned());
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(ShardFolder { path, shard, log, segments, missing: true });
+                return Ok(ShardFolder { path, shard, log, segments, staged, missing: true });
             }
             Err(error) => return Err(failure(&path, &error)),
         };
@@ -154,14 +158,13 @@ impl ShardFolder {
         }
         segments.sort_by_key(|(file, _)| file.base);
         let missing = segments.is_empty() && path.with_file_name(COMPLETE).exists();
-        Ok(ShardFolder { path, shard, log, segments, missing })
+        Ok(ShardFolder { path, shard, log, segments, staged, missing })
     }
 }
 
 /// Position of a segment's first byte, from the name of its file.
 pub(super) fn segment_base(file: &Path) -> Option<u64> {
-    let digits = file.file_name()?.to_str()?.strip_suffix(".log")?;
-    (digits.len() == 20).then(|| digits.parse().ok())?
+    base_of(file.file_name()?.to_str()?)
 }
 
 /// The 3 of `shard-0003`.

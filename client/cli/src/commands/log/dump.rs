@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::directory::{failure, segment_base};
 use super::scan;
+use super::segment_reader::staged_units;
 
 const HEADING: &str = "POSITION KIND EPOCH BYTES TOPIC QUEUE OFFSET STORED ID TAG\n";
 
@@ -73,6 +74,7 @@ pub(super) fn run(args: &Dump, global: &Global) -> Result<(), Failure> {
             "name the segment with the highest number that is not above this position",
         ));
     }
+    let staged = staged_units(path.parent().unwrap_or(path), None)?;
     let mut walk = Walk::new(None, Check::Everything);
     let mut out = Lines {
         out: BufWriter::with_capacity(64 << 10, io::stdout().lock()),
@@ -86,7 +88,9 @@ pub(super) fn run(args: &Dump, global: &Global) -> Result<(), Failure> {
     out.begin()?;
     let file = SegmentFile { base, bytes };
     // `Break` means that the limit was reached, which is no error.
-    let _ = scan::segment(&mut walk, file, path, &ProgressBar::hidden(), &mut |e| out.event(&e))?;
+    let _ = scan::segment(&mut walk, file, path, &staged, &ProgressBar::hidden(), &mut |e| {
+        out.event(&e)
+    })?;
     if let Some(error) = out.failed.take() {
         return Err(error.into());
     }

@@ -11,6 +11,7 @@ mod move_shard;
 mod repair;
 mod salvage;
 mod scan;
+mod segment_reader;
 mod shard_copy;
 mod trash;
 mod truncated;

@@ -1,5 +1,5 @@
 //! `log move`: moves a shard of a stopped broker to another disk. Unlike a backup, it takes every file as it is:
-//! also the replica page, and corrupt ranges.
+//! also the replica page, the staging ring, and corrupt ranges.
 //!
 //! The entry `DIR/shard-NNNN` is the shard's folder or a link to it. One rename changes it, when the copy is
 //! durable and equal. What is not in use before or after has the suffix `.moving`.
@@ -17,12 +17,13 @@ use std::path::{Path, PathBuf};
 
 use indicatif::ProgressBar;
 use ringmq_args::{Global, MoveShard};
+use ringmq_broker::file_names::{IDENTITY, LOCK, shard_name};
 use ringmq_terminal::failure::Failure;
 use ringmq_terminal::output;
 use rustix::fs::{Advice, CWD, FlockOperation, RenameFlags};
 
 use super::copy::{cannot_write, sync};
-use super::directory::{IDENTITY, LOCK, failure, identity, is_locked};
+use super::directory::{failure, identity, is_locked};
 use super::scan;
 use super::shard_copy::Target;
 
@@ -42,7 +43,7 @@ pub(super) fn run(args: &MoveShard, global: &Global) -> Result<(), Failure> {
             format!("its shards are 0 to {}", identity.shards - 1),
         ));
     }
-    let name = format!("shard-{:04}", args.shard);
+    let name = shard_name(args.shard);
     let entry = home.join(&name);
     let from = fs::canonicalize(&entry).map_err(|error| {
         Failure::new(

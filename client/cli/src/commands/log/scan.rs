@@ -1,19 +1,19 @@
 //! Reads and checks the segments of shards.
 
-use std::fs::File;
 use std::ops::ControlFlow;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::Arc;
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use ringmq_args::Global;
-use ringmq_core::SegmentFile;
 use ringmq_core::offline::{Check, Event, Loss, Report, Survey, Verdict, Walk};
+use ringmq_core::{SegmentFile, StagedUnits};
 use ringmq_terminal::failure::Failure;
 use ringmq_terminal::output;
 use serde::Serialize;
 
 use super::directory::{Directory, ShardFolder, failure};
+use super::segment_reader::SegmentReader;
 
 /// The findings of one shard.
 pub(super) struct Scanned {
@@ -61,7 +61,7 @@ fn shard(
     let mut end = 0;
     for round in 0..2 {
         for (file, path) in &segments {
-            let walked = segment(&mut walk, *file, path, bar, &mut |event| {
+            let walked = segment(&mut walk, *file, path, &folder.staged, bar, &mut |event| {
                 survey.take(&event);
                 ControlFlow::Continue(())
             });
@@ -93,22 +93,23 @@ pub(super) fn segment(
     walk: &mut Walk,
     file: SegmentFile,
     path: &Path,
+    staged: &Arc<StagedUnits>,
     bar: &ProgressBar,
     visit: &mut dyn FnMut(Event<'_>) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>, Failure> {
-    let open = File::open(path).map_err(|error| failure(path, &error))?;
+    let open =
+        SegmentReader::open(path, file.base, staged).map_err(|error| failure(path, &error))?;
     let begun = bar.position();
-    let mut read =
-        |position: u64, out: &mut [u8]| match open.read_exact_at(out, position - file.base) {
-            Ok(()) => {
-                bar.set_position(begun + position - file.base);
-                true
-            }
-            Err(error) => {
-                tracing::warn!("{}: at {position}: {error}", path.display());
-                false
-            }
-        };
+    let mut read = |position: u64, out: &mut [u8]| match open.read(position, out) {
+        Ok(()) => {
+            bar.set_position(begun + position - file.base);
+            true
+        }
+        Err(error) => {
+            tracing::warn!("{}: at {position}: {error}", path.display());
+            false
+        }
+    };
     let ended = walk.segment(file, &mut read, visit);
     bar.set_position(begun + file.bytes);
     Ok(ended)

@@ -2,6 +2,7 @@
 //!
 //! Meanwhile the broker may write, punch holes and retire segments:
 //! - a segment is copied while it is checked, so the copy gets exactly the bytes that were checked;
+//! - units of the staging ring go into their segments, so the copy needs no ring;
 //! - units that are written while they are read look damaged, and are read again;
 //! - a hole is recorded in the log before it is punched, and the end of the log is read last, so
 //!   the copy has the record of each hole;
@@ -16,8 +17,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use indicatif::ProgressBar;
+use ringmq_broker::file_names::{file_name, index_name};
 use ringmq_core::SegmentFile;
-use ringmq_core::offline::{Check, Event, Log, Survey, Verdict, Walk};
+use ringmq_core::offline::{Check, Event, Survey, Verdict, Walk};
 use ringmq_schema::record::{UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_terminal::failure::Failure;
 use rustix::fs::FallocateFlags;
@@ -25,6 +27,7 @@ use rustix::fs::FallocateFlags;
 use super::copy::{cannot_write, sync};
 use super::directory::{ShardFolder, failure};
 use super::scan::Scanned;
+use super::segment_reader::SegmentReader;
 
 /// Blocks of this many zeros are left out of the copy's files.
 const ZEROS: usize = 64 << 10;
@@ -36,8 +39,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 const ROUNDS: u32 = 20;
 
 /// A shard that is being copied.
-pub(super) struct ShardCopy<'a> {
-    from: &'a ShardFolder,
+pub(super) struct ShardCopy {
+    from: ShardFolder,
     to: PathBuf,
     /// Whether a broker writes to the original.
     in_use: bool,
@@ -59,15 +62,11 @@ enum Copied {
     Gone,
 }
 
-impl<'a> ShardCopy<'a> {
-    pub(super) fn begin(
-        from: &'a ShardFolder,
-        to: &Path,
-        in_use: bool,
-    ) -> Result<ShardCopy<'a>, Failure> {
+impl ShardCopy {
+    pub(super) fn begin(from: &ShardFolder, to: &Path, in_use: bool) -> Result<ShardCopy, Failure> {
         fs::create_dir(to).map_err(|error| cannot_write(to, &error))?;
         Ok(ShardCopy {
-            from,
+            from: from.clone(),
             to: to.to_owned(),
             in_use,
             walk: Walk::new(from.log, Check::Everything),
@@ -80,7 +79,8 @@ impl<'a> ShardCopy<'a> {
 
     /// Copies the full segments.
     pub(super) fn copy_left(&mut self, bar: &ProgressBar) -> Result<(), Failure> {
-        let segments = self.from.look_again()?.segments;
+        let ShardFolder { segments, staged, .. } = self.from.look_again()?;
+        self.from.staged = staged;
         let last = self.last_begun(&segments);
         for (file, path) in segments.iter().take(last) {
             self.copy(*file, path, bar)?;
@@ -93,7 +93,8 @@ impl<'a> ShardCopy<'a> {
         let mut rounds = ROUNDS;
         loop {
             rounds -= 1;
-            let segments = self.from.look_again()?.segments;
+            let ShardFolder { segments, staged, .. } = self.from.look_again()?;
+            self.from.staged = staged;
             let last = self.last_begun(&segments);
             if let Some((first, _)) = segments.first() {
                 self.start = self.start.max(first.base);
@@ -144,8 +145,7 @@ impl<'a> ShardCopy<'a> {
 
     /// Index of the segment that the broker writes to: the last one that has a unit of this log.
     fn last_begun(&self, segments: &[(SegmentFile, PathBuf)]) -> usize {
-        let has_begun =
-            |(file, path): &(SegmentFile, PathBuf)| begins(path, file.base, self.from.log);
+        let has_begun = |(file, path): &(SegmentFile, PathBuf)| begins(path, file.base, &self.from);
         segments.iter().rposition(has_begun).unwrap_or(0)
     }
 
@@ -181,7 +181,7 @@ impl<'a> ShardCopy<'a> {
     /// Whether the log has reached the next segment.
     fn has_next(&self, file: SegmentFile) -> bool {
         let next = end_of(file);
-        begins(&self.from.path.join(file_name(next)), next, self.from.log)
+        begins(&self.from.path.join(file_name(next)), next, &self.from)
     }
 
     /// Whether the log has reached the segment after the next.
@@ -189,7 +189,7 @@ impl<'a> ShardCopy<'a> {
         let next = end_of(file);
         let Ok(metadata) = fs::metadata(self.from.path.join(file_name(next))) else { return false };
         let after = next.saturating_add(metadata.len());
-        begins(&self.from.path.join(file_name(after)), after, self.from.log)
+        begins(&self.from.path.join(file_name(after)), after, &self.from)
     }
 
     fn try_copy(
@@ -200,7 +200,7 @@ impl<'a> ShardCopy<'a> {
     ) -> Result<Copied, Failure> {
         let target = self.to.join(file_name(file.base));
         let mut out = Target::create(&target).map_err(|error| cannot_write(&target, &error))?;
-        let from = match File::open(path) {
+        let from = match SegmentReader::open(path, file.base, &self.from.staged) {
             Ok(from) => from,
             Err(error) if error.kind() == io::ErrorKind::NotFound && self.in_use => {
                 return Ok(Copied::Gone);
@@ -211,7 +211,7 @@ impl<'a> ShardCopy<'a> {
         let mut failed = None;
         let mut read = |position: u64, bytes: &mut [u8]| {
             let at = position - file.base;
-            if let Err(error) = from.read_exact_at(bytes, at) {
+            if let Err(error) = from.read(position, bytes) {
                 tracing::warn!("{}: at {position}: {error}", path.display());
                 return false;
             }
@@ -235,7 +235,7 @@ impl<'a> ShardCopy<'a> {
         };
         written.map_err(|error| cannot_write(&target, &error))?;
         bar.set_position(begun + file.bytes);
-        if self.in_use && !is_still(&from, path) {
+        if self.in_use && !is_still(&from.file, path) {
             return Ok(Copied::Gone);
         }
         // Data above the durable end was never acknowledged, so damage there does not count.
@@ -246,7 +246,7 @@ impl<'a> ShardCopy<'a> {
     /// Copies a segment's index, which the broker would otherwise have to make again. Leaves it out
     /// if it changes meanwhile.
     fn copy_index(&self, base: u64) -> io::Result<()> {
-        let name = format!("{base:020}.index");
+        let name = index_name(base);
         let (from, to) = (self.from.path.join(&name), self.to.join(&name));
         let Ok(mut index) = File::open(&from) else { return Ok(()) };
         let mut out = File::create(&to)?;
@@ -261,18 +261,15 @@ fn end_of(file: SegmentFile) -> u64 {
     file.base.saturating_add(file.bytes)
 }
 
-fn file_name(base: u64) -> String {
-    format!("{base:020}.log")
-}
-
 /// Whether a segment's file begins with a unit of this log and position. A file that was prepared
 /// for later does not.
-fn begins(path: &Path, base: u64, log: Option<Log>) -> bool {
+fn begins(path: &Path, base: u64, folder: &ShardFolder) -> bool {
     let mut block = [0; UNIT_HEADER_BYTES];
-    let read = File::open(path).and_then(|file| file.read_exact_at(&mut block, 0));
+    let read =
+        SegmentReader::open(path, base, &folder.staged).and_then(|it| it.read(base, &mut block));
     let header = read.ok().and_then(|()| UnitHeader::read(&block));
     header.is_some_and(|header| {
-        header.position.get() == base && log.is_none_or(|log| log.id == header.log_id.get())
+        header.position.get() == base && folder.log.is_none_or(|log| log.id == header.log_id.get())
     })
 }
 

@@ -157,7 +157,7 @@ fn read(
     let mut walk = Walk::new(folder.log, Check::Everything);
     for (file, path) in folder.segments.iter().filter(|(file, _)| is_wanted(file.base)) {
         let mut visited = Ok(());
-        let walked = scan::segment(&mut walk, *file, path, bar, &mut |event| {
+        let walked = scan::segment(&mut walk, *file, path, &folder.staged, bar, &mut |event| {
             if let Event::Record { record, .. } = event {
                 visited = visit(&record);
             }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use ringmq::Queue;
 use ringmq_args::values::utc;
 use ringmq_args::{Global, Truncated, TruncatedKind};
+use ringmq_broker::file_names::{IDENTITY, TRUNCATED};
 use ringmq_commands::admin;
 use ringmq_core::offline::topic_in;
 use ringmq_inspect::record_json::JsonRecord;
@@ -19,7 +20,7 @@ use ringmq_terminal::failure::{Failure, note};
 use ringmq_terminal::output::{self, Column, SCHEMA, epoch_ms};
 use serde::Serialize;
 
-use super::directory::{IDENTITY, failure, identity, shard_number};
+use super::directory::{failure, identity, shard_number};
 
 /// The messages of one topic and kind.
 #[derive(Serialize)]
@@ -162,7 +163,7 @@ fn find(path: &Path) -> Result<(Option<String>, Files), Failure> {
     if path.is_dir()
         && let Some(identity) = identity(path)?
     {
-        return Ok((Some(identity.broker), files(&path.join("truncated"))?));
+        return Ok((Some(identity.broker), files(&path.join(TRUNCATED))?));
     }
     let files = if path.is_dir() { files(path)? } else { Vec::new() };
     if files.is_empty() {
