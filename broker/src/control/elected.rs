@@ -9,6 +9,10 @@ use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+/// A copy to the staging ring that takes longer than a lease has met a disk that hangs.
+const COPY_MAX: Duration = Duration::from_secs(1);
 
 /// What all shards are to do.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -33,6 +37,8 @@ pub(super) struct Elections {
     /// See [`Me::is_confirmed`](ringmq_core::elect::Me::is_confirmed).
     is_confirmed: AtomicBool,
     views: Vec<Mutex<View>>,
+    /// For each shard: since when its executor copies to the staging ring.
+    copies: Vec<Mutex<Option<Instant>>>,
     orders: Mutex<Orders>,
     /// Grows with each change of the orders.
     number: AtomicU64,
@@ -48,6 +54,7 @@ impl Elections {
             is_governed: AtomicBool::new(false),
             is_confirmed: AtomicBool::new(false),
             views: (0..shards).map(|_| Mutex::default()).collect(),
+            copies: (0..shards).map(|_| Mutex::default()).collect(),
             orders: Mutex::default(),
             number: AtomicU64::new(0),
             next: Mutex::default(),
@@ -87,10 +94,19 @@ impl Shared {
         }
     }
 
+    /// A copy to the staging ring begins or has ended. An executor that it blocks cannot show that.
+    pub(crate) fn note_copy(&self, shard: u16, since: Option<Instant>) {
+        *lock(&self.elections.copies[usize::from(shard)]) = since;
+    }
+
     /// What the shards showed last; `None`: some have not been opened.
     pub(super) fn views(&self) -> Option<Vec<View>> {
         self.elections.is_wanted.store(true, Ordering::Relaxed);
-        let views: Vec<View> = self.elections.views.iter().map(|view| lock(view).clone()).collect();
+        let mut views: Vec<View> =
+            self.elections.views.iter().map(|view| lock(view).clone()).collect();
+        for (view, since) in views.iter_mut().zip(&self.elections.copies) {
+            view.is_stuck |= lock(since).is_some_and(|since| since.elapsed() > COPY_MAX);
+        }
         views.iter().all(|view| view.is_open).then_some(views)
     }
 
@@ -143,5 +159,20 @@ impl Shared {
     /// How the broker is to start again, if so.
     pub(crate) fn next(&self) -> Option<Next> {
         lock(&self.elections.next).clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shard_is_stuck_while_a_copy_blocks_its_executor() {
+        let shared = Shared::new(1);
+        shared.show(0, View { is_open: true, ..View::default() }, false);
+        for since in [Some(Instant::now() - 2 * COPY_MAX), None] {
+            shared.note_copy(0, since);
+            assert_eq!(shared.views().unwrap()[0].is_stuck, since.is_some());
+        }
     }
 }

@@ -49,7 +49,10 @@ impl Executor {
         let earlier = slot.ring.copies.take().map_or(Ok(0), |(_, result)| result);
         let result = earlier.and_then(|longest_us| {
             let begun = Instant::now();
-            slot.disk.stage(unit).inspect_err(|error| self.warn_of_ring(at, error))?;
+            self.state.control.note_copy(slot.number, Some(begun));
+            let copied = slot.disk.stage(unit);
+            self.state.control.note_copy(slot.number, None);
+            copied.inspect_err(|error| self.warn_of_ring(at, error))?;
             Ok(longest_us.max(begun.elapsed().as_micros() as u64))
         });
         slot.ring.copies.set(Some((unit.position + unit.block.bytes().len() as u64, result)));
