@@ -120,6 +120,7 @@ impl Record {
     }
 
     /// The record as a consumer gets it, which may reply.
+    #[inline]
     pub(crate) fn received_by(mut self, asker: &Asker) -> Record {
         if self.wants_reply && self.asker.is_none() {
             self.asker = Some(Arc::new(asker.clone()));

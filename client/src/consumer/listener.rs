@@ -155,8 +155,11 @@ impl Worker {
     fn refill(&self, batch: &mut Vec<Delivery>, now: Instant) -> bool {
         let feed = &self.reader.feed;
         if self.settings.records_max == 1 {
-            let consumed = batch.pop().map(|delivery| delivery.ticket);
-            return feed.take(consumed, now).map(|taken| self.admit(batch, taken)).is_some();
+            let consumed = batch.first().map(|delivery| delivery.ticket);
+            batch.clear();
+            let Some(taken) = feed.take(consumed, now) else { return false };
+            self.admit(batch, taken);
+            return true;
         }
         self.finish(batch);
         let bytes_max = feed.limits.budget_bytes / self.reader.settings.listeners;
@@ -214,16 +217,19 @@ impl Worker {
             // The listener may also panic before it returns its future.
             let mut calling =
                 pin!(AssertUnwindSafe(async { listener(batch).await }).catch_unwind());
-            let watched = async {
-                // The second future starts its timer only if the call waits.
-                match select(calling.as_mut(), pin!(self.interrupted(ticket.id, now))).await {
-                    Either::Left((Ok(result), _)) => result.map_err(|error| error.to_string()),
-                    Either::Left((Err(_panic), _)) => Err("the listener panicked".to_owned()),
-                    Either::Right((why, _)) => Err(self.describe(*interrupt.insert(why))),
-                }
+            let result = {
+                // Pinned, because each wrapper would copy it with its timers.
+                let watched = pin!(async {
+                    // The second future starts its timer only if the call waits.
+                    match select(calling.as_mut(), pin!(self.interrupted(ticket.id, now))).await {
+                        Either::Left((Ok(result), _)) => result.map_err(|error| error.to_string()),
+                        Either::Left((Err(_panic), _)) => Err("the listener panicked".to_owned()),
+                        Either::Right((why, _)) => Err(self.describe(*interrupt.insert(why))),
+                    }
+                });
+                let group = &self.reader.settings.group;
+                telemetry::process(record, group, watched.instrument(span)).await
             };
-            let group = &self.reader.settings.group;
-            let result = telemetry::process(record, group, watched.instrument(span)).await;
             if let Some(traces) = traces {
                 self.end_traces(batch, traces, &result, interrupt);
             }
