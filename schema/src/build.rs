@@ -286,7 +286,7 @@ impl RecordBuilder {
         header.producer_sequence = spec.producer.1.into();
         header.tag_hash = spec.tag.map_or(0, record::tag_hash).into();
         let compression = spec.compression & record::FLAG_COMPRESSION_MASK;
-        let half = if spec.half_of.is_some() { record::FLAG_TRANSACTION } else { 0 };
+        let half = if spec.half_of.is_some() { half_flags(spec.properties) } else { 0 };
         let flush = u16::from(spec.flush) & record::FLAG_FLUSH_MASK;
         header.flags = (flush | compression | half).into();
         header.property_count = (spec.properties.len() as u16).into();
@@ -386,6 +386,12 @@ pub fn check(spec: &MessageSpec<'_>) -> Result<usize, MessageError> {
         return Err(MessageError::Keys { keys: spec.keys.len(), max, bytes: labels });
     }
     Ok(bytes)
+}
+
+#[cold]
+fn half_flags(properties: &[(&str, &str)]) -> u16 {
+    let is_delayed = properties.iter().any(|(key, _)| *key == record::DUE_PROPERTY);
+    record::FLAG_TRANSACTION | if is_delayed { record::FLAG_DELAYED } else { 0 }
 }
 
 #[cfg(test)]

@@ -49,6 +49,8 @@ pub const LIST_TRANSACTIONS_MAX: usize = 1_000;
 pub const POP_RECORDS_MAX: usize = 32;
 /// Highest number of receipts in one `Ack` or `ChangeInvisible`.
 pub const RECEIPTS_MAX: usize = 4_096;
+/// Highest number of further transactions that one `EndTransaction` commits.
+pub const FOLLOWING_COMMITS_MAX: usize = 255;
 /// How long a lock from before a broker's start holds without a renewal, ms. RocketMQ's clients trust a
 /// lock for 30 s.
 pub const LOCK_AFTER_START_MS: u64 = 60_000;

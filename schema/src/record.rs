@@ -57,12 +57,14 @@ pub const FLAG_COMPRESSION_MASK: u16 = 0b1100;
 pub const FLAG_COMPRESSION_LZ4: u16 = 0b0100;
 /// The body is one or more Zstandard frames (RFC 8878).
 pub const FLAG_COMPRESSION_ZSTD: u16 = 0b1000;
-/// Half message of a transaction. On a message in a queue: its transaction was committed, and
+/// Half message of a transaction. On a message or `Timer`: its transaction was committed, and
 /// `producer_id` is where its half message was first.
 pub const FLAG_TRANSACTION: u16 = 0b1_0000;
 /// The broker delivered the message after a delay. `producer_id` is the position of its `Timer`
-/// record.
+/// record. On a half message: it has [`DUE_PROPERTY`].
 pub const FLAG_DELAYED: u16 = 0b10_0000;
+/// The delivery time of a half message, ms since epoch. Its header has the time of the check-back.
+pub const DUE_PROPERTY: &str = "RMQ_SYS_DUE";
 
 /// The broker appended the message again because it is the newest of its key, in a topic that keeps
 /// such messages. `producer_id` is when it was first stored, ms since epoch.

@@ -7,6 +7,7 @@ mod beginnings;
 mod catch_up;
 mod claims;
 mod clients;
+mod commits;
 mod crash_points;
 mod definitions;
 mod desk;

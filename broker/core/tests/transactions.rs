@@ -51,7 +51,7 @@ fn record(topic: u32, number: u64, half_of: Option<&str>, check_ms: i64) -> Vec<
     out
 }
 
-fn send(desk: &mut Desk, run: &[u8], topic: u32) -> Answer {
+pub(crate) fn send(desk: &mut Desk, run: &[u8], topic: u32) -> Answer {
     let sent = desk.produce(topic, 0, run, 1, Flush::Sync);
     desk.handle(Input::TurnEnd);
     desk.take(sent).expect("answered")
@@ -67,7 +67,7 @@ pub(crate) fn begin(desk: &mut Desk, topic: u32, number: u64) -> u64 {
 }
 
 fn end(desk: &mut Desk, transaction: u64, outcome: Outcome) -> Result<(Outcome, u64), Status> {
-    let args = EndTransactionArgs { transaction, outcome, message_id: None };
+    let args = EndTransactionArgs { transaction, outcome, message_id: None, following: None };
     let answer = desk.call(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &args));
     if answer.status != Status::Ok {
         return Err(answer.status);
@@ -77,7 +77,7 @@ fn end(desk: &mut Desk, transaction: u64, outcome: Outcome) -> Result<(Outcome, 
 }
 
 /// Everything in the queue from there on.
-fn fetch(desk: &mut Desk, topic: u32, from: u64) -> Vec<u64> {
+pub(crate) fn fetch(desk: &mut Desk, topic: u32, from: u64) -> Vec<u64> {
     let (mut next, mut all) = (from, Vec::new());
     loop {
         let sent = desk.fetch(&[FetchQueue::new(topic, 0, next, 0, 0, 0)], 0);
@@ -134,7 +134,7 @@ fn list(desk: &mut Desk, max: u32) -> Vec<(u64, bool)> {
     }
 }
 
-fn pass(desk: &mut Desk, ms: u64) {
+pub(crate) fn pass(desk: &mut Desk, ms: u64) {
     let end = desk.now.mono_us + ms * 1000;
     while desk.now.mono_us < end {
         let wake = desk.shard.next_wake().unwrap_or(end).max(desk.now.mono_us + 1000);
@@ -465,6 +465,7 @@ fn a_shard_that_writes_no_more_refuses_ends() {
             transaction: second,
             outcome: Outcome::Committed,
             message_id: None,
+            following: None,
         };
         let sent = desk.send(Opcode::EndTransaction, &[], |fbb| EndTransaction::create(fbb, &args));
         assert_eq!(desk.held_reads.len(), 1, "the half message is no longer in memory");
@@ -555,6 +556,7 @@ fn a_transaction_of_another_shard_is_refused_and_its_shard_named() {
         transaction: elsewhere,
         outcome: Outcome::Committed,
         message_id: None,
+        following: None,
     };
     let answers = [
         desk.call(Opcode::ListTransactions, &[], |fbb| ListTransactions::create(fbb, &only)),
@@ -637,7 +639,10 @@ fn an_end_that_names_another_message_decides_nothing() {
     let mut end_of = |number: u64, outcome| {
         let answer = desk.call(Opcode::EndTransaction, &[], |fbb| {
             let message_id = Some(fbb.create_vector(&u128::from(number + 1).to_be_bytes()));
-            EndTransaction::create(fbb, &EndTransactionArgs { transaction, outcome, message_id })
+            EndTransaction::create(
+                fbb,
+                &EndTransactionArgs { transaction, outcome, message_id, following: None },
+            )
         });
         answer.status
     };

@@ -99,7 +99,7 @@ impl Admin {
     pub async fn commit_transaction(&self, id: &StoredMessageId) -> Result<(Queue, u64)> {
         let place = self.place_of(id).await?;
         let ended = place.end(&self.asker(), wire::Outcome::Committed).await?;
-        let Ended { topic, broker, queue, offset } = ended;
+        let Ended { topic, broker, queue, offset, .. } = ended;
         Ok((Queue::new(topic, broker.unwrap_or(place.broker), queue), offset))
     }
 

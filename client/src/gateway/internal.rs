@@ -6,13 +6,16 @@ use crate::admin::ChangedUsers;
 use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
 use crate::fence::Fence;
+use crate::transaction::{Transaction, TransactionLocation};
 use crate::types::ID_PROPERTY;
 use crate::{
     Admin, Client, Message, MessageId, Producer, ProducerBuilder, Pulled, Queue, Received, Record,
     Result, SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,
 };
+use futures_util::future::try_join_all;
 use ringmq_schema::connection::{Ping, PingArgs};
 use ringmq_schema::opcode::Opcode;
+use ringmq_schema::record::DUE_PROPERTY;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -187,6 +190,28 @@ pub fn end_transaction<'a>(
     commits: bool,
 ) -> BoxFuture<'a, Result<()>> {
     Box::pin(admin.end_transaction(id, message_id, commits))
+}
+
+/// Lets [`Producer::begin`] take a message with a delivery time.
+pub fn delayed_half(message: Message) -> Message {
+    match message.deliver_ms {
+        0 => message,
+        due_ms => Message { deliver_ms: 0, relative: false, ..message }
+            .property(DUE_PROPERTY, due_ms.to_string()),
+    }
+}
+
+/// Commits transactions in batches. Each queue gets its messages in this order.
+pub fn commit_all<'a>(admin: &'a Admin, all: &'a [Transaction]) -> BoxFuture<'a, Result<()>> {
+    let mut shards: HashMap<_, Vec<TransactionLocation>> = HashMap::new();
+    for Transaction { place, .. } in all {
+        shards.entry((Arc::clone(&place.broker), place.at.shard)).or_default().push(place.clone());
+    }
+    let commit = |of_shard: Vec<TransactionLocation>| async move {
+        TransactionLocation::commit_all(&admin.asker(), &of_shard).await
+    };
+    let committing = try_join_all(shards.into_values().map(commit));
+    Box::pin(async move { committing.await.map(drop) })
 }
 
 /// How far the clock of a broker is ahead of this host's, within 250 ms. 0 without a connection.

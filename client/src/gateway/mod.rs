@@ -39,8 +39,8 @@ pub use crate::request::slot::{ReplySlot, send_reply};
 pub use internal::{COMPRESSED_BYTES_MIN, set_id};
 #[doc(hidden)]
 pub use internal::{
-    acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms, drain,
-    end_transaction, estimated_bytes, fenced, group_ids, known_queues, lenient, ordered_topics,
-    ping, placed_by, pull_limited, raise, routed_topic_id, shutdown, silent_brokers, stored_record,
-    topic_id, topic_ids, unattended,
+    acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms,
+    commit_all, delayed_half, drain, end_transaction, estimated_bytes, fenced, group_ids,
+    known_queues, lenient, ordered_topics, ping, placed_by, pull_limited, raise, routed_topic_id,
+    shutdown, silent_brokers, stored_record, topic_id, topic_ids, unattended,
 };

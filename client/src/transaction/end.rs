@@ -5,10 +5,11 @@ use crate::connection::Request;
 use crate::error::{Error, ErrorKind, Result};
 use crate::rpc::Asker;
 use crate::types::{MessageId, StoredMessageId};
+use ringmq_schema::limits::FOLLOWING_COMMITS_MAX;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::stored_id::StoredId;
 use ringmq_schema::transaction::{
-    EndTransaction, EndTransactionAnswer, EndTransactionArgs, Outcome,
+    EndTransaction, EndTransactionAnswer, EndTransactionArgs, Outcome, TransactionRef,
 };
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -37,6 +38,8 @@ pub(crate) struct Ended {
     pub(crate) queue: u32,
     /// Offset of the delivered message.
     pub(crate) offset: u64,
+    /// How many of the following transactions were committed with it.
+    pub(crate) following: usize,
 }
 
 impl TransactionLocation {
@@ -56,6 +59,29 @@ impl TransactionLocation {
     /// Ends the transaction. Repeats the request within the limit even if it may have arrived: the
     /// first end decides, and later ones are told of it.
     pub(crate) async fn end(&self, asker: &Asker, outcome: Outcome) -> Result<Ended> {
+        self.end_with(asker, outcome, &[]).await
+    }
+
+    /// Commits transactions of one shard in this order, as many with each request as the broker takes.
+    pub(crate) async fn commit_all(asker: &Asker, mut all: &[TransactionLocation]) -> Result<()> {
+        while let Some((first, rest)) = all.split_first() {
+            let following = rest.iter().take(FOLLOWING_COMMITS_MAX).map(|it| {
+                let id = it.message_id.map_or(0, |id| u128::from_be_bytes(id.0));
+                TransactionRef::new(it.number(), (id >> 64) as u64, id as u64)
+            });
+            let following: Vec<_> = following.collect();
+            let ended = first.end_with(asker, Outcome::Committed, &following).await?;
+            all = &rest[ended.following.min(following.len())..];
+        }
+        Ok(())
+    }
+
+    async fn end_with(
+        &self,
+        asker: &Asker,
+        outcome: Outcome,
+        following: &[TransactionRef],
+    ) -> Result<Ended> {
         let deadline = Instant::now() + asker.limit;
         let mut may_have_ended = false;
         loop {
@@ -64,7 +90,13 @@ impl TransactionLocation {
             let request = Request::new(Opcode::EndTransaction, END).shard(self.at.shard);
             let asked = asker.ask(&self.broker, request, |fbb| {
                 let message_id = self.message_id.map(|id| fbb.create_vector(&id.0));
-                let args = EndTransactionArgs { transaction: self.number(), outcome, message_id };
+                let following = (!following.is_empty()).then(|| fbb.create_vector(following));
+                let args = EndTransactionArgs {
+                    transaction: self.number(),
+                    outcome,
+                    message_id,
+                    following,
+                };
                 EndTransaction::create(fbb, &args)
             });
             let answer = match asked.await {
@@ -95,6 +127,7 @@ impl TransactionLocation {
                 queue: table.queue(),
                 broker: table.broker().map(Arc::from),
                 offset: table.offset(),
+                following: table.following_offsets().map_or(0, |offsets| offsets.len()),
             });
         }
     }

@@ -16,6 +16,7 @@ use crate::{SERVER, mqtt};
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{Follow, Verifiable};
 use ringmq_schema::frame;
+use ringmq_schema::limits::FOLLOWING_COMMITS_MAX;
 use ringmq_schema::names::{TRACE_TOPIC, is_of_servers, is_reserved};
 use ringmq_schema::opcode::{Opcode, Permission};
 use ringmq_schema::tables::read_produce;
@@ -457,8 +458,11 @@ pub fn touched(
         }
         Opcode::Produce => topic(check, Publish, read_produce(table).map_err(refuse)?.topic),
         Opcode::EndTransaction => {
-            let number = read::<transaction::EndTransaction<'_>>(opcode, table)?.transaction();
-            check(Need::OfTransaction(Publish, number))
+            let request = read::<transaction::EndTransaction<'_>>(opcode, table)?;
+            check(Need::OfTransaction(Publish, request.transaction()))?;
+            let mut following =
+                request.following().into_iter().flatten().take(FOLLOWING_COMMITS_MAX);
+            following.try_for_each(|one| check(Need::OfTransaction(Publish, one.transaction())))
         }
         Opcode::CheckBack => {
             let request = read::<transaction::CheckBack<'_>>(opcode, table)?;

@@ -38,9 +38,9 @@ pub(super) struct Decision {
     pub(super) messages: Vec<String>,
     /// Groups, and the receipts of messages that they consumed.
     pub(super) receipts: Vec<(String, String)>,
-    /// By stored id, messages that this gateway sent. It commits them without asking a name server.
+    /// The same messages, if this gateway sent them. It commits them without asking a name server.
     #[serde(skip)]
-    own: HashMap<String, Transaction>,
+    own: Vec<Transaction>,
 }
 
 impl Decision {
@@ -50,12 +50,12 @@ impl Decision {
         receipts: &[Receipt],
     ) -> Decision {
         let receipt = |of: &Receipt| (of.group.to_string(), of.handle.to_string());
-        let sent: Vec<_> = sent.map(|one| (one.id().to_string(), one)).collect();
+        let own: Vec<_> = sent.collect();
         Decision {
             id,
-            messages: sent.iter().map(|(id, _)| id.clone()).collect(),
+            messages: own.iter().map(|one| one.id().to_string()).collect(),
             receipts: receipts.iter().map(receipt).collect(),
-            own: sent.into_iter().collect(),
+            own,
         }
     }
 
@@ -97,13 +97,14 @@ impl Decision {
 
     /// Commits all parts.
     async fn apply(&self, amqp: &Amqp) -> Result<()> {
+        ringmq::gateway::commit_all(&amqp.admin, &self.own).await?;
         // A queue gets them in the order in which they are committed, and a shard has whole queues.
         let mut shards: BTreeMap<(Arc<str>, u16), Vec<StoredMessageId>> = BTreeMap::new();
-        for id in &self.messages {
+        for id in &self.messages[self.own.len()..] {
             let id: StoredMessageId = id.parse()?;
             shards.entry((Arc::clone(&id.broker), id.shard)).or_default().push(id);
         }
-        let messages = shards.into_values().map(|ids| self.commit(amqp, ids));
+        let messages = shards.into_values().map(|ids| commit_by_id(amqp, ids));
         let mut messages = stream::iter(messages).buffer_unordered(AT_A_TIME);
         while let Some(committed) = messages.next().await {
             committed?;
@@ -115,16 +116,14 @@ impl Decision {
         }
         Ok(())
     }
+}
 
-    async fn commit(&self, amqp: &Amqp, ids: Vec<StoredMessageId>) -> Result<()> {
-        for id in ids {
-            match self.own.get(&id.to_string()) {
-                Some(own) => drop(own.commit().await?),
-                None => drop(amqp.admin.commit_transaction(&id).await?),
-            }
-        }
-        Ok(())
+/// Commits the messages of a decision that was read from the table.
+async fn commit_by_id(amqp: &Amqp, ids: Vec<StoredMessageId>) -> Result<()> {
+    for id in ids {
+        amqp.admin.commit_transaction(&id).await?;
     }
+    Ok(())
 }
 
 /// All decisions, each with its key.

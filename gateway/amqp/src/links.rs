@@ -365,11 +365,6 @@ pub(super) fn message(
 ) -> Result<(Message, bool), Refusal> {
     let sections = Sections::read(incoming.payload.clone())?;
     let now_ms = now_ms();
-    if incoming.transaction.is_some() && messages::due_ms(&sections.annotations, now_ms).is_some() {
-        let text = "a delivery delay is not supported in a transaction: send the message without a \
-                    delay, or in a session that is not transacted";
-        return Err(Refusal::new(Condition::NotImplemented, text));
-    }
     let place = match place {
         Some(place) => place,
         None => Place::of(messages::address(&sections).ok_or_else(|| {

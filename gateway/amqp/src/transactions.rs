@@ -15,6 +15,7 @@ use super::refusal::{Condition, Refusal};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use ring::rand::{SecureRandom, SystemRandom};
+use ringmq::gateway::{any_type, delayed_half};
 use ringmq::{Message, Producer, Record, Resolution, Transaction};
 use ringmq_gateway_base::users::Agent;
 use std::collections::{BTreeMap, HashMap};
@@ -218,7 +219,7 @@ pub(super) async fn store(
     message: Message,
 ) -> Result<Transaction, Refusal> {
     let after = amqp.config.amqp_transaction_timeout + SLACK;
-    let message = message.property(ID, name(&id)).check_after(after);
+    let message = delayed_half(message).property(ID, name(&id)).check_after(after);
     Ok(producer(&amqp, &agent).await?.begin(message).await?)
 }
 
@@ -240,7 +241,13 @@ async fn producer<'a>(amqp: &Arc<Amqp>, agent: &'a Agent) -> ringmq::Result<&'a 
         }
     };
     let limit = amqp.config.mqtt_send_timeout;
-    let build = || agent.ordered(GROUP, &amqp.config).timeout(limit).transactional(check).build();
+    // JMS has transactions on every destination.
+    let build = || {
+        any_type(agent.ordered(GROUP, &amqp.config), true)
+            .timeout(limit)
+            .transactional(check)
+            .build()
+    };
     agent.transactional.get_or_try_init(build).await
 }
 

@@ -3439,6 +3439,7 @@ impl<'a> InspectMoveAnswer<'a> {
   pub const VT_TRANSACTIONS: ::flatbuffers::VOffsetT = 14;
   pub const VT_WANTED_FROM: ::flatbuffers::VOffsetT = 16;
   pub const VT_WANTED_TO: ::flatbuffers::VOffsetT = 18;
+  pub const VT_DELAYED_TRANSACTIONS: ::flatbuffers::VOffsetT = 20;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -3450,6 +3451,7 @@ impl<'a> InspectMoveAnswer<'a> {
     args: &'args InspectMoveAnswerArgs
   ) -> ::flatbuffers::WIPOffset<InspectMoveAnswer<'bldr>> {
     let mut builder = InspectMoveAnswerBuilder::new(_fbb);
+    builder.add_delayed_transactions(args.delayed_transactions);
     builder.add_wanted_to(args.wanted_to);
     builder.add_wanted_from(args.wanted_from);
     builder.add_transactions(args.transactions);
@@ -3520,6 +3522,14 @@ impl<'a> InspectMoveAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(InspectMoveAnswer::VT_WANTED_TO, Some(0)).unwrap()}
   }
+  /// Those of `transactions` whose message is delayed.
+  #[inline]
+  pub fn delayed_transactions(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(InspectMoveAnswer::VT_DELAYED_TRANSACTIONS, Some(0)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for InspectMoveAnswer<'_> {
@@ -3536,6 +3546,7 @@ impl ::flatbuffers::Verifiable for InspectMoveAnswer<'_> {
      .visit_field::<u64>("transactions", Self::VT_TRANSACTIONS, false)?
      .visit_field::<u64>("wanted_from", Self::VT_WANTED_FROM, false)?
      .visit_field::<u64>("wanted_to", Self::VT_WANTED_TO, false)?
+     .visit_field::<u64>("delayed_transactions", Self::VT_DELAYED_TRANSACTIONS, false)?
      .finish();
     Ok(())
   }
@@ -3549,6 +3560,7 @@ pub struct InspectMoveAnswerArgs {
     pub transactions: u64,
     pub wanted_from: u64,
     pub wanted_to: u64,
+    pub delayed_transactions: u64,
 }
 impl<'a> Default for InspectMoveAnswerArgs {
   #[inline]
@@ -3562,6 +3574,7 @@ impl<'a> Default for InspectMoveAnswerArgs {
       transactions: 0,
       wanted_from: 0,
       wanted_to: 0,
+      delayed_transactions: 0,
     }
   }
 }
@@ -3604,6 +3617,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> InspectMoveAnswerBuilder<'a, 
     self.fbb_.push_slot::<u64>(InspectMoveAnswer::VT_WANTED_TO, wanted_to, 0);
   }
   #[inline]
+  pub fn add_delayed_transactions(&mut self, delayed_transactions: u64) {
+    self.fbb_.push_slot::<u64>(InspectMoveAnswer::VT_DELAYED_TRANSACTIONS, delayed_transactions, 0);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> InspectMoveAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     InspectMoveAnswerBuilder {
@@ -3629,6 +3646,7 @@ impl ::core::fmt::Debug for InspectMoveAnswer<'_> {
       ds.field("transactions", &self.transactions());
       ds.field("wanted_from", &self.wanted_from());
       ds.field("wanted_to", &self.wanted_to());
+      ds.field("delayed_transactions", &self.delayed_transactions());
       ds.finish()
   }
 }

@@ -95,6 +95,166 @@ impl<'a> ::flatbuffers::Verifiable for Outcome {
 }
 
 impl ::flatbuffers::SimpleToVerifyInSlice for Outcome {}
+/// A transaction, and the id of its message as two big-endian numbers. Both 0: the id is unknown.
+// struct TransactionRef, aligned to 8
+#[repr(transparent)]
+#[derive(Clone, Copy, PartialEq)]
+pub struct TransactionRef(pub [u8; 24]);
+impl Default for TransactionRef { 
+  fn default() -> Self { 
+    Self([0; 24])
+  }
+}
+impl ::core::fmt::Debug for TransactionRef {
+  fn fmt(&self, f: &mut ::core::fmt::Formatter) -> ::core::fmt::Result {
+    f.debug_struct("TransactionRef")
+      .field("transaction", &self.transaction())
+      .field("id_high", &self.id_high())
+      .field("id_low", &self.id_low())
+      .finish()
+  }
+}
+
+impl ::flatbuffers::SimpleToVerifyInSlice for TransactionRef {}
+impl<'a> ::flatbuffers::Follow<'a> for TransactionRef {
+  type Inner = &'a TransactionRef;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { <&'a TransactionRef>::follow(buf, loc) }
+  }
+}
+impl<'a> ::flatbuffers::Follow<'a> for &'a TransactionRef {
+  type Inner = &'a TransactionRef;
+  #[inline]
+  unsafe fn follow(buf: &'a [u8], loc: usize) -> Self::Inner {
+    unsafe { ::flatbuffers::follow_cast_ref::<TransactionRef>(buf, loc) }
+  }
+}
+impl<'b> ::flatbuffers::Push for TransactionRef {
+    type Output = TransactionRef;
+    #[inline]
+    unsafe fn push(&self, dst: &mut [u8], _written_len: usize) {
+        let src = unsafe { ::core::slice::from_raw_parts(self as *const TransactionRef as *const u8, <Self as ::flatbuffers::Push>::size()) };
+        dst.copy_from_slice(src);
+    }
+    #[inline]
+    fn alignment() -> ::flatbuffers::PushAlignment {
+        ::flatbuffers::PushAlignment::new(8)
+    }
+}
+
+impl<'a> ::flatbuffers::Verifiable for TransactionRef {
+  #[inline]
+  fn run_verifier(
+    v: &mut ::flatbuffers::Verifier, pos: usize
+  ) -> Result<(), ::flatbuffers::InvalidFlatbuffer> {
+    v.in_buffer::<Self>(pos)
+  }
+}
+
+impl<'a> TransactionRef {
+  #[allow(clippy::too_many_arguments)]
+  pub fn new(
+    transaction: u64,
+    id_high: u64,
+    id_low: u64,
+  ) -> Self {
+    let mut s = Self([0; 24]);
+    s.set_transaction(transaction);
+    s.set_id_high(id_high);
+    s.set_id_low(id_low);
+    s
+  }
+
+  pub fn transaction(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[0..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_transaction(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[0..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn id_high(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[8..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_id_high(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[8..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+  pub fn id_low(&self) -> u64 {
+    let mut mem = ::core::mem::MaybeUninit::<<u64 as ::flatbuffers::EndianScalar>::Scalar>::uninit();
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    ::flatbuffers::EndianScalar::from_little_endian(unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        self.0[16..].as_ptr(),
+        mem.as_mut_ptr() as *mut u8,
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+      mem.assume_init()
+    })
+  }
+
+  pub fn set_id_low(&mut self, x: u64) {
+    let x_le = ::flatbuffers::EndianScalar::to_little_endian(x);
+    // Safety:
+    // Created from a valid Table for this object
+    // Which contains a valid value in this slot
+    unsafe {
+      ::core::ptr::copy_nonoverlapping(
+        &x_le as *const _ as *const u8,
+        self.0[16..].as_mut_ptr(),
+        ::core::mem::size_of::<<u64 as ::flatbuffers::EndianScalar>::Scalar>(),
+      );
+    }
+  }
+
+}
+
 // struct CheckedTransaction, aligned to 8
 #[repr(transparent)]
 #[derive(Clone, Copy, PartialEq)]
@@ -276,6 +436,7 @@ impl<'a> EndTransaction<'a> {
   pub const VT_TRANSACTION: ::flatbuffers::VOffsetT = 4;
   pub const VT_OUTCOME: ::flatbuffers::VOffsetT = 6;
   pub const VT_MESSAGE_ID: ::flatbuffers::VOffsetT = 8;
+  pub const VT_FOLLOWING: ::flatbuffers::VOffsetT = 10;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -288,6 +449,7 @@ impl<'a> EndTransaction<'a> {
   ) -> ::flatbuffers::WIPOffset<EndTransaction<'bldr>> {
     let mut builder = EndTransactionBuilder::new(_fbb);
     builder.add_transaction(args.transaction);
+    if let Some(x) = args.following { builder.add_following(x); }
     if let Some(x) = args.message_id { builder.add_message_id(x); }
     builder.add_outcome(args.outcome);
     builder.finish()
@@ -318,6 +480,15 @@ impl<'a> EndTransaction<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u8>>>(EndTransaction::VT_MESSAGE_ID, None)}
   }
+  /// With a commit: open transactions of this shard to commit after it, in this order. The broker may stop before any
+  /// of them, and takes at most `FOLLOWING_COMMITS_MAX`.
+  #[inline]
+  pub fn following(&self) -> Option<::flatbuffers::Vector<'a, TransactionRef>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, TransactionRef>>>(EndTransaction::VT_FOLLOWING, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for EndTransaction<'_> {
@@ -329,6 +500,7 @@ impl ::flatbuffers::Verifiable for EndTransaction<'_> {
      .visit_field::<u64>("transaction", Self::VT_TRANSACTION, false)?
      .visit_field::<Outcome>("outcome", Self::VT_OUTCOME, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("message_id", Self::VT_MESSAGE_ID, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, TransactionRef>>>("following", Self::VT_FOLLOWING, false)?
      .finish();
     Ok(())
   }
@@ -337,6 +509,7 @@ pub struct EndTransactionArgs<'a> {
     pub transaction: u64,
     pub outcome: Outcome,
     pub message_id: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
+    pub following: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, TransactionRef>>>,
 }
 impl<'a> Default for EndTransactionArgs<'a> {
   #[inline]
@@ -345,6 +518,7 @@ impl<'a> Default for EndTransactionArgs<'a> {
       transaction: 0,
       outcome: Outcome::Open,
       message_id: None,
+      following: None,
     }
   }
 }
@@ -367,6 +541,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> EndTransactionBuilder<'a, 'b,
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(EndTransaction::VT_MESSAGE_ID, message_id);
   }
   #[inline]
+  pub fn add_following(&mut self, following: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , TransactionRef>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(EndTransaction::VT_FOLLOWING, following);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> EndTransactionBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     EndTransactionBuilder {
@@ -387,6 +565,7 @@ impl ::core::fmt::Debug for EndTransaction<'_> {
       ds.field("transaction", &self.transaction());
       ds.field("outcome", &self.outcome());
       ds.field("message_id", &self.message_id());
+      ds.field("following", &self.following());
       ds.finish()
   }
 }
@@ -411,6 +590,7 @@ impl<'a> EndTransactionAnswer<'a> {
   pub const VT_QUEUE: ::flatbuffers::VOffsetT = 8;
   pub const VT_OFFSET: ::flatbuffers::VOffsetT = 10;
   pub const VT_BROKER: ::flatbuffers::VOffsetT = 12;
+  pub const VT_FOLLOWING_OFFSETS: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -423,6 +603,7 @@ impl<'a> EndTransactionAnswer<'a> {
   ) -> ::flatbuffers::WIPOffset<EndTransactionAnswer<'bldr>> {
     let mut builder = EndTransactionAnswerBuilder::new(_fbb);
     builder.add_offset(args.offset);
+    if let Some(x) = args.following_offsets { builder.add_following_offsets(x); }
     if let Some(x) = args.broker { builder.add_broker(x); }
     builder.add_queue(args.queue);
     if let Some(x) = args.topic { builder.add_topic(x); }
@@ -453,7 +634,7 @@ impl<'a> EndTransactionAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u32>(EndTransactionAnswer::VT_QUEUE, Some(0)).unwrap()}
   }
-  /// Offset of a committed message in its queue. 18446744073709551615: the message was not committed, or a restart
+  /// Offset of a committed message in its queue. 18446744073709551615: the message was not committed or is delayed, or a restart
   /// made the broker forget the offset.
   #[inline]
   pub fn offset(&self) -> u64 {
@@ -470,6 +651,14 @@ impl<'a> EndTransactionAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<&str>>(EndTransactionAnswer::VT_BROKER, None)}
   }
+  /// As `offset`, for those at the beginning of `following` that were committed.
+  #[inline]
+  pub fn following_offsets(&self) -> Option<::flatbuffers::Vector<'a, u64>> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, u64>>>(EndTransactionAnswer::VT_FOLLOWING_OFFSETS, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for EndTransactionAnswer<'_> {
@@ -483,6 +672,7 @@ impl ::flatbuffers::Verifiable for EndTransactionAnswer<'_> {
      .visit_field::<u32>("queue", Self::VT_QUEUE, false)?
      .visit_field::<u64>("offset", Self::VT_OFFSET, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<&str>>("broker", Self::VT_BROKER, false)?
+     .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u64>>>("following_offsets", Self::VT_FOLLOWING_OFFSETS, false)?
      .finish();
     Ok(())
   }
@@ -493,6 +683,7 @@ pub struct EndTransactionAnswerArgs<'a> {
     pub queue: u32,
     pub offset: u64,
     pub broker: Option<::flatbuffers::WIPOffset<&'a str>>,
+    pub following_offsets: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u64>>>,
 }
 impl<'a> Default for EndTransactionAnswerArgs<'a> {
   #[inline]
@@ -503,6 +694,7 @@ impl<'a> Default for EndTransactionAnswerArgs<'a> {
       queue: 0,
       offset: 18446744073709551615,
       broker: None,
+      following_offsets: None,
     }
   }
 }
@@ -533,6 +725,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> EndTransactionAnswerBuilder<'
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(EndTransactionAnswer::VT_BROKER, broker);
   }
   #[inline]
+  pub fn add_following_offsets(&mut self, following_offsets: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , u64>>) {
+    self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(EndTransactionAnswer::VT_FOLLOWING_OFFSETS, following_offsets);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> EndTransactionAnswerBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     EndTransactionAnswerBuilder {
@@ -555,6 +751,7 @@ impl ::core::fmt::Debug for EndTransactionAnswer<'_> {
       ds.field("queue", &self.queue());
       ds.field("offset", &self.offset());
       ds.field("broker", &self.broker());
+      ds.field("following_offsets", &self.following_offsets());
       ds.finish()
   }
 }

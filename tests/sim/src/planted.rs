@@ -508,7 +508,10 @@ impl Planted {
                     asked.retain(|(transaction, _)| transaction.count_ones().is_multiple_of(2));
                 }
             }
-            (Intent::End { transaction, .. }, Reply::Ended { committed: told @ true, offset }) => {
+            (
+                Intent::End { transaction, .. },
+                Reply::Ended { committed: told @ true, offset, .. },
+            ) => {
                 self.committed.insert(*transaction);
                 let is_old = self.committed_before.contains(transaction);
                 if is_old && self.strikes(Bug::EndForgotten, 1) {

@@ -436,22 +436,6 @@ fn the_error_for_a_binary_selector_asks_for_a_string() {
 }
 
 #[test]
-fn the_error_for_a_delay_in_a_transaction_says_what_to_do() {
-    let site = gateway_site(&[]);
-    let mut client = connect(&site, "a");
-    let (queue, coordinator) = (client.producer("work"), client.coordinator());
-    let id = client.declare(coordinator);
-    let mut send = |ms| {
-        let due = Value::Map(vec![symbol("x-opt-delivery-time"), Value::Long(ms)]);
-        client.send_with(queue, "x", &[Value::Of(0x72, Box::new(due))], Some(&id)).unwrap()
-    };
-    assert!(is(send(1).field(1), ACCEPTED), "a time in the past is no delay");
-    says(send(4_000_000_000_000).field(0).field(1), "a session that is not transacted");
-    assert_eq!(client.discharge(coordinator, &id, false), Some(false));
-    site.end();
-}
-
-#[test]
 fn a_password_that_cannot_be_checked_is_not_called_wrong() {
     let cluster = Guarded::start();
     let broker = cluster.broker("a").start();

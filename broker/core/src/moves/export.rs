@@ -56,7 +56,7 @@ pub(crate) fn inspect_move<M: Memory>(
         }
     }
     let owners = || state.registry.groups().map(|group| state.offsets.get(group.id, id).owner);
-    let halves = state.transactions.open_after(None).filter(|(_, half)| half.queue == id);
+    let halves = || state.transactions.open_after(None).filter(|(_, half)| half.queue == id);
     let args = wire::InspectMoveAnswerArgs {
         min,
         next,
@@ -64,7 +64,8 @@ pub(crate) fn inspect_move<M: Memory>(
         is_owned: entry.stage == wire::Stage::Releasing
             && owners().any(|it| it != 0 && !is_holder(it)),
         delayed: state.delayed.of(id),
-        transactions: halves.count() as u64,
+        transactions: halves().count() as u64,
+        delayed_transactions: halves().filter(|(_, half)| half.is_delayed).count() as u64,
         wanted_from: wanted.start,
         wanted_to: wanted.end,
     };

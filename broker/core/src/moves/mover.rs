@@ -382,7 +382,14 @@ impl<L: Link> Run<'_, L> {
     }
 
     async fn copy_timers(&mut self, target: &mut Target) -> Attempt<()> {
-        if self.forward(target).await?.delayed == 0 {
+        let mut queue = self.forward(target).await?;
+        // The scan would miss the timers that their commits set.
+        while queue.delayed_transactions > 0 {
+            self.report(0, &format!("open transactions: {}", queue.transactions)).await?;
+            self.mover.link.sleep(TAIL_PAUSE_MS).await;
+            queue = self.forward(target).await?;
+        }
+        if queue.delayed == 0 {
             return self.step(Stage::Forwarding, None).await;
         }
         let copied = (target.cursor.due_ms(), target.cursor.position());

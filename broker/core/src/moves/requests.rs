@@ -369,6 +369,7 @@ impl<L: Link> Caller<'_, L> {
             is_owned: queue.is_owned(),
             delayed: queue.delayed(),
             transactions: queue.transactions(),
+            delayed_transactions: queue.delayed_transactions(),
             wanted_from: queue.wanted_from(),
             wanted_to: queue.wanted_to(),
         })

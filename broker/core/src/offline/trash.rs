@@ -31,7 +31,8 @@ impl TrashScan {
             }
             Some(kind @ (Kind::Timer | Kind::Half)) => {
                 self.pending.insert(name_of(record), header.position.get());
-                header.offset.get().checked_sub(1).filter(|_| kind == Kind::Timer)
+                let committed = (flags & FLAG_TRANSACTION != 0).then(|| header.producer_id.get());
+                committed.or(header.offset.get().checked_sub(1)).filter(|_| kind == Kind::Timer)
             }
             Some(Kind::TimerEnd) => read_timer(record.payload).map(|(key, _)| key.position),
             Some(Kind::TransactionEnd) => read_transaction_end(record.payload)

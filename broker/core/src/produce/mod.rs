@@ -20,6 +20,7 @@ use crate::state::holdings::Held;
 use crate::timers::Timers;
 use crate::timers::set::Delays;
 use crate::transactions::Transacting;
+use crate::transactions::begin::due_ms;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::Frame;
 use ringmq_schema::limits;
@@ -82,7 +83,9 @@ impl<M: Memory> Context<M> {
                 return Err(refuse(Status::MessageTooLarge, text));
             }
             let flags = header.flags.get();
-            if flags & (record::FLAG_DELAYED | record::FLAG_KEPT | record::FLAG_MOVED) != 0 {
+            if flags & (record::FLAG_DELAYED | record::FLAG_KEPT | record::FLAG_MOVED) != 0
+                && !is_delayed_half(flags)
+            {
                 return fault("says that the broker stored it before");
             }
             // Only the broker counts attempts: otherwise a message could arrive with none left.
@@ -187,7 +190,8 @@ pub(crate) fn produce<M: Memory>(
         cx.admit_send(id.topic, records, asker.one_way || has(Produce::VT_UNATTENDED))?;
     }
     if cx.reader.is_some() {
-        let delayed = if is_delayed { records.into() } else { 0 };
+        let waits = is_delayed || delays.is_half() && due_ms(frame.run).is_some();
+        let delayed = if waits { records.into() } else { 0 };
         cx.hold(id.topic, Held { bytes: frame.run.len() as u64, delayed })?;
     }
     if is_delayed || delays.is_half() {
@@ -304,6 +308,12 @@ fn check_restrictions<M: Memory>(cx: &Context<M>, topic: u32, settings: &TopicSe
         return Err(Refuse { retry_after_ms: 20, ..refuse(Status::NotReady, text) });
     }
     Ok(())
+}
+
+#[cold]
+fn is_delayed_half(flags: u16) -> bool {
+    flags & !(record::FLAG_FLUSH_MASK | record::FLAG_COMPRESSION_MASK)
+        == record::FLAG_TRANSACTION | record::FLAG_DELAYED
 }
 
 /// A half message is named by its place: it is sent alone.

@@ -375,9 +375,13 @@ impl<M: Memory> Shard<M> {
                 let begun = (&mut self.timers, &mut self.transacting);
                 produce(&mut self.cx, begun, asker, frame, out)
             }
-            Opcode::EndTransaction => {
-                self.transacting.end_transaction(&mut self.cx, asker, frame.table, out)
-            }
+            Opcode::EndTransaction => self.transacting.end_transaction(
+                &mut self.cx,
+                &mut self.timers,
+                asker,
+                frame.table,
+                out,
+            ),
             Opcode::CheckBack => {
                 let cx = &mut self.cx;
                 self.transacting.check_back(cx, &self.clients, asker, frame.table, out)
@@ -390,7 +394,7 @@ impl<M: Memory> Shard<M> {
             }
             Opcode::ListClients => self.list_clients(asker, frame.table, out),
             Opcode::ListTransactions => {
-                self.transacting.list(&mut self.cx, asker, frame.table, out)
+                self.transacting.list(&mut self.cx, &mut self.timers, asker, frame.table, out)
             }
             Opcode::Recall => self.timers.recall(&mut self.cx, asker, frame.table, out),
             Opcode::ListTimers => self.timers.list_timers(&mut self.cx, asker, frame.table, out),
@@ -664,7 +668,7 @@ impl<M: Memory> Shard<M> {
             self.cx.log.pump(now, out);
         }
         self.step_timers(out);
-        self.transacting.step(&mut self.cx, out);
+        self.transacting.step(&mut self.cx, &mut self.timers, out);
         self.lookups.step(&mut self.cx, out);
         self.upkeep.step(&mut self.cx, &mut self.timers, &self.changes, out);
         self.end_held_reads(out);

@@ -28,7 +28,7 @@ impl<M: Memory> Shard<M> {
                 }
             }
             Owner::Mending => upkeep.segment_read(cx, number, result, out),
-            Owner::Transactions => transacting.read_ended(cx, number, result, out),
+            Owner::Transactions => transacting.read_ended(cx, timers, number, result, out),
             Owner::Replication => replicas.read_ended(cx, number, result, out),
             Owner::Scrubbing => scrubber.read_ended(cx, replicas, (number, result), out),
             Owner::Latest => upkeep.latest_read(cx, number, result, out),

@@ -274,6 +274,9 @@ impl State {
         } else {
             let queue = QueueId { topic: header.topic.get(), queue: header.queue.get() };
             self.delayed.set(queue, header.store_ms.get());
+            if header.flags.get() & FLAG_TRANSACTION != 0 {
+                self.commit(header.producer_id.get(), queue, NO_OFFSET, header.store_ms.get());
+            }
         }
         let key = Key { due_ms, position: header.position.get() };
         self.marks.set(key, header.prefix.length.get());
@@ -393,6 +396,7 @@ impl State {
             header.flags.get() & (FLAG_DELAYED | FLAG_TRANSACTION | FLAG_KEPT | FLAG_MOVED) != 0;
         let offset = match kind {
             Kind::Message if !is_delivered => header.offset.get(),
+            Kind::Timer if is_delivered => return,
             // A copy has the position of the first one here.
             Kind::Timer | Kind::Half if header.offset.get() == 0 => NO_OFFSET,
             _ => return,

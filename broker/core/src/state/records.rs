@@ -12,7 +12,7 @@ use crate::reader::Reader;
 use crate::settings::SharedSettings;
 use crate::state::sequences::{Batch, Sent};
 use crate::state::timer_key::Key;
-use crate::state::transactions::{End, Half, Outcome};
+use crate::state::transactions::{End, Outcome};
 use crate::topic_moves::TopicMoves;
 use ringmq_access::User;
 use ringmq_schema::entries::Entries;
@@ -539,36 +539,6 @@ pub(crate) fn read_transaction_end(payload: &[u8]) -> Option<(u64, bool)> {
     let mut reader = Reader(payload);
     reader.version()?;
     Some((reader.u64()?, reader.u8()? != 0))
-}
-
-/// An open transaction in a snapshot.
-pub(crate) fn write_half(first: u64, half: &Half, out: &mut Vec<u8>) {
-    out.extend_from_slice(&first.to_le_bytes());
-    out.extend_from_slice(&half.position.to_le_bytes());
-    out.extend_from_slice(&half.bytes.to_le_bytes());
-    out.extend_from_slice(&half.queue.topic.to_le_bytes());
-    out.extend_from_slice(&half.queue.queue.to_le_bytes());
-    out.extend_from_slice(&half.message_id);
-    out.extend_from_slice(&half.begun_ms.to_le_bytes());
-    out.extend_from_slice(&half.check_after_ms.to_le_bytes());
-    out.push(u8::from(half.is_given_up));
-    out.extend_from_slice(&(half.group.len() as u16).to_le_bytes());
-    out.extend_from_slice(half.group.as_bytes());
-}
-
-/// Reads what [`write_half`] wrote.
-pub(crate) fn read_half(reader: &mut Reader<'_>) -> Option<(u64, Half)> {
-    let first = reader.u64()?;
-    let (position, bytes) = (reader.u64()?, reader.u32()?);
-    let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
-    let message_id = reader.take(16)?.try_into().ok()?;
-    let begun_ms = reader.u64()? as i64;
-    let (check_after_ms, is_given_up) = (reader.u32()?, reader.u8()? != 0);
-    let length = usize::from(reader.u16()?);
-    let group = std::str::from_utf8(reader.take(length)?).ok()?.into();
-    let half =
-        Half { position, bytes, queue, message_id, begun_ms, check_after_ms, is_given_up, group };
-    Some((first, half))
 }
 
 /// What an idempotent producer sent to a queue, in a snapshot.

@@ -45,7 +45,7 @@ use crate::state::records::Began;
 use crate::state::removals::Removal;
 use crate::state::sequences::Sent;
 use crate::state::timer_key::Key;
-use crate::state::transactions::{End, Half};
+use crate::state::transactions::{End, Half, read_half, write_half};
 use crate::state::trash::{TrashEntry, TrashKey};
 
 const VERSION: u8 = 1;
@@ -170,7 +170,7 @@ impl Slice {
     }
 
     pub(crate) fn add_half(&mut self, first: u64, half: &Half) {
-        state::write_half(first, half, &mut self.0);
+        write_half(first, half, &mut self.0);
     }
 
     pub(crate) fn ended() -> Slice {
@@ -378,7 +378,7 @@ pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(Item)) -> Option<()> {
                     }
                     10 => Item::Began(state::read_began(&mut reader)?),
                     12 => {
-                        let (first, half) = state::read_half(&mut reader)?;
+                        let (first, half) = read_half(&mut reader)?;
                         Item::Half(first, half)
                     }
                     13 => {

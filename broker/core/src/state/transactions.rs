@@ -4,7 +4,8 @@
 //! half message is appended again.
 
 use crate::peer::QueueId;
-use ringmq_schema::record::RecordRef;
+use crate::reader::Reader;
+use ringmq_schema::record::{FLAG_DELAYED, RecordRef};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
@@ -22,6 +23,8 @@ pub(crate) struct Half {
     pub(crate) check_after_ms: u32,
     /// Its producers are asked no more.
     pub(crate) is_given_up: bool,
+    /// Its commit may set a timer.
+    pub(crate) is_delayed: bool,
     /// Group of its producers.
     pub(crate) group: Box<str>,
 }
@@ -44,9 +47,50 @@ impl Half {
             begun_ms,
             check_after_ms: u32::try_from(after_ms).unwrap_or(u32::MAX),
             is_given_up: false,
+            is_delayed: header.flags.get() & FLAG_DELAYED != 0,
             group: group.unwrap_or_default().into(),
         }
     }
+}
+
+/// An open transaction in a snapshot.
+pub(crate) fn write_half(first: u64, half: &Half, out: &mut Vec<u8>) {
+    out.extend_from_slice(&first.to_le_bytes());
+    out.extend_from_slice(&half.position.to_le_bytes());
+    out.extend_from_slice(&half.bytes.to_le_bytes());
+    out.extend_from_slice(&half.queue.topic.to_le_bytes());
+    out.extend_from_slice(&half.queue.queue.to_le_bytes());
+    out.extend_from_slice(&half.message_id);
+    out.extend_from_slice(&half.begun_ms.to_le_bytes());
+    out.extend_from_slice(&half.check_after_ms.to_le_bytes());
+    out.push(u8::from(half.is_given_up) | u8::from(half.is_delayed) << 1);
+    out.extend_from_slice(&(half.group.len() as u16).to_le_bytes());
+    out.extend_from_slice(half.group.as_bytes());
+}
+
+/// Reads what [`write_half`] wrote.
+pub(crate) fn read_half(reader: &mut Reader<'_>) -> Option<(u64, Half)> {
+    let first = reader.u64()?;
+    let (position, bytes) = (reader.u64()?, reader.u32()?);
+    let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
+    let message_id = reader.take(16)?.try_into().ok()?;
+    let begun_ms = reader.u64()? as i64;
+    let check_after_ms = reader.u32()?;
+    let flags = reader.u8()?;
+    let length = usize::from(reader.u16()?);
+    let group = std::str::from_utf8(reader.take(length)?).ok()?.into();
+    let half = Half {
+        position,
+        bytes,
+        queue,
+        message_id,
+        begun_ms,
+        check_after_ms,
+        is_given_up: flags & 1 != 0,
+        is_delayed: flags & 2 != 0,
+        group,
+    };
+    Some((first, half))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -204,6 +248,7 @@ mod tests {
             begun_ms: 5,
             check_after_ms: 0,
             is_given_up: false,
+            is_delayed: false,
             group: "shop".into(),
         }
     }

@@ -10,7 +10,9 @@ use crate::state::timer_key::Key;
 use crate::timers::read::{Taken, Whose, take_bytes};
 use crate::timers::sources::{Head, Pulled};
 use crate::timers::{AHEAD_MS, STAGED_BYTES, STAGED_MAX, Timers};
-use ringmq_schema::record::{self, FLAG_DELAYED, FLAG_FLUSH_MASK, Kind, RecordHeader};
+use ringmq_schema::record::{
+    self, FLAG_DELAYED, FLAG_FLUSH_MASK, FLAG_TRANSACTION, Kind, RecordHeader,
+};
 use ringmq_schema::zerocopy::FromBytes;
 
 /// At most this many messages are appended in one step: about 200 µs.
@@ -142,7 +144,7 @@ fn append_due<M: Memory>(
     let (position, end) =
         cx.log.append(record, durable, touched, now, out, move |header, segment, put| {
             header.prefix.kind = Kind::Message as u8;
-            header.flags = (header.flags.get() | FLAG_DELAYED).into();
+            header.flags = (header.flags.get() & !FLAG_TRANSACTION | FLAG_DELAYED).into();
             header.producer_id = key.position.into();
             enter(header, segment, put);
         });
@@ -161,6 +163,8 @@ fn append_due<M: Memory>(
 pub(super) fn patch_timer(header: &mut RecordHeader, offset: u64, now: Now) {
     debug_assert_eq!(header.prefix.magic, record::MAGIC);
     header.prefix.kind = Kind::Timer as u8;
+    // A copy commits no transaction.
+    header.flags = (header.flags.get() & !(FLAG_TRANSACTION | FLAG_DELAYED)).into();
     header.offset = offset.into();
     header.store_ms = now.wall_ms.into();
 }

@@ -121,6 +121,29 @@ impl Timers {
         (first, end)
     }
 
+    /// Appends the half message of the transaction `first` as a delayed message, which commits it.
+    /// Returns the end of the record.
+    pub(crate) fn append_committed<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        first: u64,
+        queue: QueueId,
+        half: &[u8],
+        due_ms: i64,
+        out: &mut Outbox<M::Block>,
+    ) -> u64 {
+        let now = cx.now;
+        let (position, end) = cx.log.append(half, true, None, now, out, |header, _, _| {
+            patch_timer(header, 0, now);
+            header.flags = (header.flags.get() | record::FLAG_TRANSACTION).into();
+            header.producer_id = first.into();
+            header.deliver_ms = due_ms.into();
+        });
+        self.set_timer(cx, Key { due_ms, position }, half.len() as u32);
+        cx.state.delayed.set(queue, now.wall_ms);
+        end
+    }
+
     /// The record of a timer was appended.
     pub(super) fn set_timer<M: Memory>(&mut self, cx: &mut Context<M>, key: Key, bytes: u32) {
         if cx.state.marks.set(key, bytes) {

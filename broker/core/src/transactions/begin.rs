@@ -1,9 +1,11 @@
 //! Half messages come in, and are appended again when their segment goes.
 
 use crate::context::Context;
+use crate::format::Format;
 use crate::request::{Handled, Refuse, ReplyTo, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::transactions::Half;
+use crate::timers::set::Delays;
 use crate::transactions::Transacting;
 use ringmq_schema::error::Status;
 use ringmq_schema::names;
@@ -19,6 +21,14 @@ impl Transacting {
         out: &mut Outbox<M::Block>,
     ) -> Result<(u64, u64), Refuse> {
         check(cx, run)?;
+        if let Some(due_ms) = due_ms(run) {
+            let mut delays = Delays::default();
+            delays.take(due_ms);
+            delays.check(cx.config.delay_ms_max, cx.delays_go_by())?;
+            // An older broker would deliver it at its commit.
+            cx.check_format(Format::STAGING)?;
+            cx.raise_format(Format::STAGING, out);
+        }
         let now = cx.now;
         // After a restart the time of the last record is believed, and messages are deleted by it:
         // a wall clock that is days ahead must not get there.
@@ -68,6 +78,16 @@ impl<M: Memory> Context<M> {
             ProduceAnswer::create(fbb, &args)
         });
     }
+}
+
+/// The delivery time of a delayed half message. One that is no number is negative, and so is refused.
+pub(crate) fn due_ms(half: &[u8]) -> Option<i64> {
+    let found = record::read_one(half, 0).ok()?.1?;
+    let read = || -> Option<i64> {
+        let properties = found.message().ok()?.properties()?;
+        properties.iter().find(|it| it.key() == record::DUE_PROPERTY)?.value().parse().ok()
+    };
+    (found.header.flags.get() & record::FLAG_DELAYED != 0).then(|| read().unwrap_or(-1))
 }
 
 fn check<M: Memory>(cx: &Context<M>, run: &[u8]) -> Handled {

@@ -11,6 +11,7 @@ use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{ConnectionId, Memory, Now, Outbox};
 use crate::state::records;
 use crate::state::registry::Topic;
+use crate::timers::Timers;
 use crate::transactions::{Transacting, Why, shown};
 use ringmq_schema::build::Origin;
 use ringmq_schema::error::Status;
@@ -146,6 +147,7 @@ impl Transacting {
     pub(super) fn step_checks<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
+        timers: &mut Timers,
         out: &mut Outbox<M::Block>,
     ) {
         let now = cx.now;
@@ -171,7 +173,7 @@ impl Transacting {
             let open_ms = now_ms.saturating_sub(begun_ms).max(0) as u64;
             let is_over = self.checks.count(first) >= cx.config.transaction_checks
                 || open_ms >= cx.config.transaction_memory_ms;
-            self.take(cx, first, if is_over { Why::GiveUp } else { Why::Check }, out);
+            self.take(cx, timers, first, if is_over { Why::GiveUp } else { Why::Check }, out);
         }
         let before_ms = now_ms.saturating_sub_unsigned(cx.config.transaction_memory_ms);
         cx.state.transactions.forget_ends(before_ms, cx.config.transactions_ended);

@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::request::{Handled, ReplyTo, read, refuse};
 use crate::seam::{Memory, Outbox};
 use crate::state::transactions::Half;
+use crate::timers::Timers;
 use crate::transactions::end::place_of;
 use crate::transactions::{Transacting, Why, shown};
 use ringmq_access::{Names as _, Resource};
@@ -21,6 +22,7 @@ impl Transacting {
     pub(crate) fn list<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
+        timers: &mut Timers,
         asker: ReplyTo,
         table: &[u8],
         out: &mut Outbox<M::Block>,
@@ -35,7 +37,7 @@ impl Transacting {
             if !half.is_some_and(|half| is_readable(half.queue.topic)) {
                 return Err(refuse(Status::NotFound, "no such transaction is open"));
             }
-            self.take(cx, first, Why::Show(asker), out);
+            self.take(cx, timers, first, Why::Show(asker), out);
             return Ok(());
         }
         let most = (request.max() as usize).clamp(1, LIST_TRANSACTIONS_MAX);

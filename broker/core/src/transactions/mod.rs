@@ -1,7 +1,7 @@
 //! Transactions: half messages that nobody sees before their producer commits them.
 //!
-//! A half message lies in the log of its queue's shard. A commit appends it to the queue, and that
-//! record says which transaction it ends: so a crash leaves both or neither. When no end comes,
+//! A half message lies in the log of its queue's shard. A commit appends it to the queue or as a timer,
+//! and that record says which transaction it ends: so a crash leaves both or neither. When no end comes,
 //! the producers of its group are asked (`checks`).
 //!
 //! Invariants:
@@ -23,6 +23,7 @@ use crate::reads::{Owner, ReadId};
 use crate::request::ReplyTo;
 use crate::seam::{Action, BLOCK_BYTES, Block, ConnectionId, DiskError, Memory, Outbox};
 use crate::table::Map;
+use crate::timers::Timers;
 use crate::transactions::checks::Checks;
 use ringmq_schema::record::{self, Kind, RecordHeader};
 use ringmq_schema::zerocopy::FromBytes;
@@ -54,7 +55,8 @@ struct Read {
 /// What a half message is needed for.
 #[derive(Debug)]
 enum Why {
-    Commit(ReplyTo),
+    /// With the transactions to commit after it, as far as their half messages are in memory.
+    Commit(ReplyTo, Vec<u64>),
     /// Somebody looks at it.
     Show(ReplyTo),
     /// Its producers are asked.
@@ -88,16 +90,21 @@ impl Transacting {
     }
 
     /// Continues with checks, and with half messages whose segment goes.
-    pub(crate) fn step<M: Memory>(&mut self, cx: &mut Context<M>, out: &mut Outbox<M::Block>) {
+    pub(crate) fn step<M: Memory>(
+        &mut self,
+        cx: &mut Context<M>,
+        timers: &mut Timers,
+        out: &mut Outbox<M::Block>,
+    ) {
         self.answer_late(cx, out);
         if !can_step(cx) {
             return;
         }
-        self.step_checks(cx, out);
+        self.step_checks(cx, timers, out);
         for first in cx.state.transactions.take_emptied(MOVES_A_STEP) {
             let is_read = |read: &Read| read.first == first && matches!(read.why, Why::Move);
             if !self.reads.values().any(is_read) {
-                self.take(cx, first, Why::Move, out);
+                self.take(cx, timers, first, Why::Move, out);
             }
         }
     }
@@ -106,6 +113,7 @@ impl Transacting {
     fn take<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
+        timers: &mut Timers,
         first: u64,
         why: Why,
         out: &mut Outbox<M::Block>,
@@ -113,7 +121,7 @@ impl Transacting {
         let Some(half) = cx.state.transactions.half(first) else { return };
         let (position, bytes) = (half.position, half.bytes);
         if let Some(slice) = cx.log.tail.slice(position, bytes) {
-            return self.taken(cx, first, why, slice.bytes(), out);
+            return self.taken(cx, timers, first, why, slice.bytes(), out);
         }
         if position >= cx.log.written() {
             return self.not_written(cx, first, why, out);
@@ -136,6 +144,7 @@ impl Transacting {
     pub(crate) fn read_ended<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
+        timers: &mut Timers,
         read: u64,
         result: Result<Rc<M::Block>, DiskError>,
         out: &mut Outbox<M::Block>,
@@ -146,7 +155,7 @@ impl Transacting {
         };
         if half.position != position {
             // It was appended again meanwhile.
-            return self.take(cx, first, why, out);
+            return self.take(cx, timers, first, why, out);
         }
         let at = (position - start) as usize;
         let record = result.as_ref().ok().and_then(|block| {
@@ -154,7 +163,7 @@ impl Transacting {
             is_half(bytes, position).then_some(bytes)
         });
         match record {
-            Some(record) => self.taken(cx, first, why, record, out),
+            Some(record) => self.taken(cx, timers, first, why, record, out),
             None => {
                 cx.reads.is_damaged(position);
                 self.not_read(cx, first, why, out);
@@ -166,6 +175,7 @@ impl Transacting {
     fn taken<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
+        timers: &mut Timers,
         first: u64,
         why: Why,
         record: &[u8],
@@ -174,7 +184,9 @@ impl Transacting {
         match why {
             Why::Show(asker) => self.show(cx, first, asker, record, out),
             _ if !can_step(cx) => Transacting::too_late(cx, why, out),
-            Why::Commit(asker) => end::commit(cx, first, asker, record, out),
+            Why::Commit(asker, following) => {
+                end::commit(cx, timers, first, record, &following, asker, out)
+            }
             Why::Check => self.ask(cx, first, record, out),
             Why::GiveUp => self.give_up(cx, first, record, out),
             Why::Move => begin::append_again(cx, first, record, out),
@@ -185,7 +197,7 @@ impl Transacting {
     pub(crate) fn close(&mut self, connection: ConnectionId) {
         // A commit is carried out all the same: its producer asks again.
         for read in self.reads.values_mut() {
-            if let Why::Commit(asker) | Why::Show(asker) = &mut read.why
+            if let Why::Commit(asker, _) | Why::Show(asker) = &mut read.why
                 && asker.connection == connection
             {
                 *asker = ReplyTo::NOBODY;

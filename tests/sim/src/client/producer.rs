@@ -219,6 +219,7 @@ pub fn append(
         let message_id = context.oracle.messages.id(context.oracle.messages.count());
         let born_ms = context.random.between(1, 1 << 40) as i64;
         let deliver_ms = match due {
+            Due::AtCommit(_) if born_ms % 4 == 0 => context.wall_ms + born_ms % 1_000,
             Due::Now | Due::AtCommit(_) => 0,
             Due::Within(most) => context.wall_ms + context.random.skewed(1, most) as i64,
             Due::At(due_ms) => due_ms,
@@ -228,8 +229,10 @@ pub fn append(
         let (amount, group) = (traits.amount(), traits.group());
         let mut properties = vec![("amount", amount.as_str())];
         properties.extend(traits.region().map(|region| ("region", region)));
+        let half_due = half_of.filter(|_| deliver_ms != 0).map(|_| deliver_ms.to_string());
+        properties.extend(half_due.as_deref().map(|due| (record::DUE_PROPERTY, due)));
         let spec = MessageSpec {
-            deliver_ms,
+            deliver_ms: if half_of.is_some() { 0 } else { deliver_ms },
             body: &bytes,
             tag: (!tag.is_empty()).then_some(tag),
             keys: &["order-17"],

@@ -129,6 +129,8 @@ fn end_some(context: &mut Context<'_>, again: bool) {
 fn end(context: &mut Context<'_>, transaction: u64) {
     let commits = context.random.percent(60);
     let place = StoredId::from_number(transaction, context.plan.shards);
-    let request = context.words.end(place.shard, transaction, commits);
+    let count = if commits && context.random.once_in(4) { 3 } else { 0 };
+    let following = context.oracle.transactions.open_after(transaction).take(count).collect();
+    let request = context.words.end(place.shard, transaction, commits, following);
     context.send(request);
 }

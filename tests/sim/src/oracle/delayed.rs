@@ -58,6 +58,16 @@ impl Messages {
         })
     }
 
+    /// A half message was committed without an offset.
+    pub(super) fn committed_delayed(&mut self, index: u32) -> Verdict {
+        let message = &mut self.messages[index as usize];
+        if message.sent.deliver_ms == 0 {
+            return violation(format!("message {index} is committed, and not said where"));
+        }
+        message.fate = Fate::Acknowledged;
+        Ok(())
+    }
+
     /// One is asked to be taken back.
     pub fn recalling(&mut self, index: u32) {
         self.messages[index as usize].recalling = true;

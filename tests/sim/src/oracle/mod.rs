@@ -123,7 +123,10 @@ impl Oracle {
             }
             Intent::Delete { topic } => self.topics.deleting(*topic),
             Intent::Recall { index } => self.messages.recalling(*index),
-            Intent::End { transaction, commits } => self.ending(*transaction, *commits),
+            Intent::End { transaction, commits, following } => {
+                self.ending(*transaction, *commits);
+                following.iter().for_each(|next| self.ending(*next, true));
+            }
             _ => {}
         }
     }
@@ -181,7 +184,13 @@ impl Oracle {
             (Intent::Begin { index, queue }, Reply::Produced { base, position, .. }) => {
                 self.begun(pending, (*index, *queue), (*base, *position), when.1, disk)
             }
-            (Intent::End { transaction, .. }, Reply::Ended { committed, offset }) => {
+            (
+                Intent::End { transaction, following: named, .. },
+                Reply::Ended { committed, offset, following },
+            ) => {
+                for (next, offset) in named.iter().zip(following) {
+                    self.ended(*next, (true, *offset), when)?;
+                }
                 self.ended(*transaction, (*committed, *offset), when)
             }
             (Intent::CheckBack, Reply::Checked(asked)) => self.asked(asked, when.1),

@@ -55,6 +55,11 @@ impl Transactions {
         let mut some = self.all.iter().cycle().skip(nth as usize % count).take(count);
         some.find(|(_, one)| is_wanted(one)).map(|(number, _)| *number)
     }
+
+    /// The transactions after this one whose end nobody has asked for.
+    pub fn open_after(&self, number: u64) -> impl Iterator<Item = u64> {
+        self.all.range(number + 1..).filter(|(_, one)| !one.is_ending).map(|(number, _)| *number)
+    }
 }
 
 impl Oracle {
@@ -127,7 +132,7 @@ impl Oracle {
         self.summary.ended += 1;
         if committed {
             if offset == NO_OFFSET {
-                return violation(format!("transaction {number} is committed, and not said where"));
+                return self.messages.committed_delayed(index);
             }
             // The home shard has deleted the topic, and this one does not know it yet: nobody reads the message, nor asked
             // after the restart where its queue ends.

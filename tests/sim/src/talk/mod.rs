@@ -169,6 +169,7 @@ pub enum Intent {
     End {
         transaction: u64,
         commits: bool,
+        following: Vec<u64>,
     },
     /// A producer waits for transactions whose end is missing.
     CheckBack,
@@ -320,6 +321,7 @@ pub enum Reply {
     Ended {
         committed: bool,
         offset: u64,
+        following: Vec<u64>,
     },
     /// Transactions whose end is missing, with their half messages.
     Checked(Vec<(u64, Received)>),

@@ -12,14 +12,23 @@ use ringmq_schema::transaction::{
 };
 
 impl Words {
-    /// The end of a transaction.
-    pub fn end(&mut self, shard: u16, transaction: u64, commits: bool) -> Request {
+    /// The end of a transaction. A commit may take the following ones along.
+    pub fn end(
+        &mut self,
+        shard: u16,
+        transaction: u64,
+        commits: bool,
+        following: Vec<u64>,
+    ) -> Request {
         let outcome = if commits { Outcome::Committed } else { Outcome::RolledBack };
-        let intent = Intent::End { transaction, commits };
+        let named: Vec<_> =
+            following.iter().map(|it| transaction::TransactionRef::new(*it, 0, 0)).collect();
+        let intent = Intent::End { transaction, commits, following };
         self.request(Opcode::EndTransaction, shard, false, &[], intent, |fbb| {
+            let following = Some(fbb.create_vector(&named));
             EndTransaction::create(
                 fbb,
-                &EndTransactionArgs { transaction, outcome, message_id: None },
+                &EndTransactionArgs { transaction, outcome, message_id: None, following },
             )
         })
     }
@@ -52,7 +61,8 @@ pub(super) fn ended(frame: &Frame<'_>) -> Verdict<Reply> {
         Outcome::RolledBack => false,
         other => return violation(format!("a transaction was ended, and is {other:?}")),
     };
-    Ok(Reply::Ended { committed, offset: answer.offset() })
+    let following = answer.following_offsets().into_iter().flatten().collect();
+    Ok(Reply::Ended { committed, offset: answer.offset(), following })
 }
 
 pub(super) fn checked(frame: &Frame<'_>) -> Verdict<Reply> {

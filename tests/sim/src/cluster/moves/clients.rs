@@ -13,7 +13,7 @@ use ringmq_schema::error::Status;
 use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::shard_of_queue;
 use ringmq_schema::places::Place;
-use ringmq_schema::record::{NO_OFFSET, records};
+use ringmq_schema::record::{DUE_PROPERTY, NO_OFFSET, records};
 use ringmq_schema::stored_id::StoredId;
 use ringmq_schema::{consume, pop, produce, timer, transaction};
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,8 @@ pub(super) const EVENTS_BYTES: u64 = EVENTS_MAX as u64 * (EVENT_BODY_BYTES + 300
 enum Kind {
     Plain,
     Delayed(i64),
-    Half,
+    /// With its delivery time, if it has one.
+    Half(Option<i64>),
 }
 
 #[derive(Debug)]
@@ -181,9 +182,10 @@ impl Journal {
                 0..3 => Kind::Plain,
                 3 => Kind::Delayed(now_ms + world.random.between(1, 2_000) as i64),
                 4 => Kind::Delayed(now_ms + FAR_MS),
-                _ => Kind::Half,
+                7 if self.sent.len().is_multiple_of(2) => Kind::Half(Some(now_ms + FAR_MS)),
+                _ => Kind::Half(None),
             };
-            let is_wanted = Some(kind != Kind::Half || world.random.percent(80));
+            let is_wanted = Some(!matches!(kind, Kind::Half(_)) || world.random.percent(80));
             self.sent.push(Sent { kind, is_acknowledged: false, is_wanted });
         }
         let (number, mut place) = (self.sent.len() - 1, self.route.clone());
@@ -198,12 +200,15 @@ impl Journal {
         let body = vec![7; bytes as usize];
         let key = key_of(number).to_string();
         let mut run = Vec::new();
+        let due = if let Kind::Half(Some(due_ms)) = kind { Some(due_ms.to_string()) } else { None };
+        let due = due.as_deref().map(|due| (DUE_PROPERTY, due));
         let spec = MessageSpec {
+            properties: due.as_slice(),
             body: &body,
             keys: &[&key],
             born_ms: now_ms,
             deliver_ms: if let Kind::Delayed(due_ms) = kind { due_ms } else { 0 },
-            half_of: (kind == Kind::Half).then_some("shop"),
+            half_of: matches!(kind, Kind::Half(_)).then_some("shop"),
             message_id: self.message_id(number).to_be_bytes(),
             producer: (u64::from(self.id) + 1, number as u32),
             ..MessageSpec::default()
@@ -261,7 +266,7 @@ impl Journal {
             if id != self.message_id(number) || found.check_payload().is_err() {
                 return self.wrong(format!("offset {offset} has a message of another queue"));
             }
-            if matches!(self.sent[number].kind, Kind::Delayed(ms) if ms > world.clock.now().wall_ms)
+            if matches!(self.sent[number].kind, Kind::Delayed(ms) | Kind::Half(Some(ms)) if ms > world.clock.now().wall_ms)
             {
                 return self.wrong(format!("early: message {number}"));
             }
@@ -412,6 +417,7 @@ impl Journal {
             transaction: open.transaction(),
             outcome,
             message_id: None,
+            following: None,
         };
         let shard = StoredId::from_number(open.transaction(), world.sets[to.0].shards).shard;
         world.ask((to.0, shard), Opcode::EndTransaction, &[], |fbb| {

@@ -97,7 +97,7 @@ impl World {
         transaction: u64,
         outcome: Outcome,
     ) -> Fallible {
-        let args = EndTransactionArgs { transaction, outcome, message_id: None };
+        let args = EndTransactionArgs { transaction, outcome, message_id: None, following: None };
         self.ask(at, Opcode::EndTransaction, |fbb| EndTransaction::create(fbb, &args)).map(drop)
     }
 
