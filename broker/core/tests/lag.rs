@@ -152,7 +152,7 @@ pub(crate) fn group(desk: &mut Desk, name: &str) -> u32 {
 fn lag(desk: &mut Desk, group: u32, topic: u32) -> QueueLag {
     let answer = desk.call(Opcode::QueryLag, &[], |fbb| {
         let queues = Some(fbb.create_vector(&[QueueRef::new(topic, 0)]));
-        QueryLag::create(fbb, &QueryLagArgs { group, queues })
+        QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
     });
     assert_eq!(answer.status, Status::Ok);
     let table = read_table::<QueryLagAnswer<'_>>(&answer.table).unwrap();

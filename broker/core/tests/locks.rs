@@ -117,7 +117,7 @@ fn a_receipt_can_outlive_a_longer_invisible_time() {
             receipts,
             invisible_ms: 600_000,
             keeps_receipt: true,
-            uncounted: false,
+            ..Default::default()
         };
         ChangeInvisible::create(fbb, &args)
     });

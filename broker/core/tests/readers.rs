@@ -200,7 +200,7 @@ fn a_slave_knows_offsets_and_lag_and_takes_no_commits() {
     assert_eq!((offsets.committed(), offsets.max_offset()), (40, 100));
     slave.ask(&mut master, Opcode::QueryLag, |fbb| {
         let queues = Some(fbb.create_vector(&queues));
-        QueryLag::create(fbb, &QueryLagArgs { group, queues })
+        QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
     });
     let answer = slave.answer().unwrap();
     let lag = read_table::<QueryLagAnswer<'_>>(&answer.table).unwrap().queues().unwrap().get(0);

@@ -119,7 +119,8 @@ fn find(known: &Known<'_>) -> Cause {
     {
         return cause;
     }
-    no_consumer(known)
+    blocked(known.group)
+        .or_else(|| no_consumer(known))
         .or_else(|| switched_off(known))
         .or_else(|| broker_away(known))
         .or_else(|| unsubscribed(known))
@@ -142,6 +143,19 @@ fn find(known: &Known<'_>) -> Cause {
             )
             .look("See consumers", consumers_of(known))
         })
+}
+
+/// It comes first, because consumers that select one reply each are connected only briefly.
+pub(crate) fn blocked(group: &GroupRow) -> Option<Cause> {
+    let topic = group.blocked_in.as_ref()?;
+    let title = format!("Too many messages of {topic} match no consumer's filter");
+    let detail =
+        "Consumers with filters get no later ones. Consume these, or raise max_pop_unwanted.";
+    Some(Cause::new(
+        title,
+        format!("is blocked by messages of {topic} that match no filter"),
+        detail,
+    ))
 }
 
 fn no_consumer(known: &Known<'_>) -> Option<Cause> {
@@ -469,7 +483,7 @@ async fn last_error(admin: &Admin, queue: &Queue, next: u64) -> Option<String> {
     Some(error.chars().take(ERROR_CHARACTERS).collect())
 }
 
-/// Returns why a group needs attention: it is failing, or a message has waited for longer than
+/// Returns why a group needs attention: it is failing or blocked, or a message has waited for longer than
 /// `limit`. For such a group it takes a second, because rates need two looks.
 pub async fn explain(admin: &Admin, group: &str, limit: Duration) -> ringmq::Result<Option<Cause>> {
     let mut rows = GroupRows::default();
@@ -479,7 +493,10 @@ pub async fn explain(admin: &Admin, group: &str, limit: Duration) -> ringmq::Res
         if is_last {
             add_clients(&mut found, &admin.clients().await.unwrap_or_default());
         }
-        let Some(row) = found.pop().filter(|row| row.oldest > limit || row.is_failing()) else {
+        let Some(row) = found
+            .pop()
+            .filter(|row| row.oldest > limit || row.is_failing() || row.blocked_in.is_some())
+        else {
             return Ok(None);
         };
         if is_last {

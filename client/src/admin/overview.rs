@@ -46,6 +46,9 @@ pub struct QueueProgress {
     pub recent_attempts: u64,
     /// Those of them that failed.
     pub recent_failures: u64,
+    /// Simple consumers with filters get no new messages, because `max_pop_unwanted` others match none
+    /// of them. Like the attempts, a shard reports this with the topic's first queue.
+    pub is_blocked: bool,
 }
 
 /// What a topic holds on a broker.
@@ -137,6 +140,7 @@ impl Admin {
                     if let Some(first) = found.get_mut(first) {
                         first.recent_attempts = part.recent_attempts();
                         first.recent_failures = part.recent_failures();
+                        first.is_blocked = part.blocked();
                     }
                 }
                 after = table.next().copied();
@@ -200,6 +204,7 @@ fn read_progress(group: &Arc<str>, queue: Queue, told: &wire::QueueProgress) -> 
         committed_at: (told.committed_ms() > 0).then(|| time_of(told.committed_ms())),
         recent_attempts: 0,
         recent_failures: 0,
+        is_blocked: false,
     }
 }
 

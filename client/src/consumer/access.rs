@@ -204,7 +204,7 @@ impl GroupAccess {
     }
 
     /// Returns the receipt that the message has afterwards.
-    fn settle<'a>(
+    pub(super) fn settle<'a>(
         &'a self,
         handle: &'a ReceiptHandle,
         how: Settle,

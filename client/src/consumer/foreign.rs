@@ -7,7 +7,7 @@ use super::ConsumeFrom;
 use super::access::GroupAccess;
 use super::begin::Beginnings;
 use super::retry::{Content, Returning};
-use super::simple::ReceiptHandle;
+use super::simple::{ReceiptHandle, Settle};
 use crate::boxed::BoxFuture;
 use crate::client::Client;
 use crate::connection::{Request, Tables};
@@ -24,6 +24,7 @@ use ringmq_schema::opcode::Opcode;
 use ringmq_schema::placement::{holder, shard_of_group};
 use ringmq_schema::retry::RetryLaterArgs;
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -326,6 +327,52 @@ impl Foreign {
     ) -> BoxFuture<'a, Result<ReceiptHandle>> {
         Box::pin(self.access.hide_as(handle, time, true))
     }
+}
+
+/// As [`GroupAccess::give_back`], but the attempt counts. Unlike after [`GroupAccess::hide`], later messages
+/// that are given back do not overtake this one.
+pub async fn nack(access: &GroupAccess, handle: &ReceiptHandle) -> Result<()> {
+    access.settle(handle, Settle::Nack).await.map(drop)
+}
+
+/// What a group that pops has left in a queue.
+#[derive(Debug)]
+pub struct PopBacklog {
+    /// The next consecutive offsets that are not acknowledged. A broker before 0.4.0 names all.
+    pub unacked: Range<u64>,
+    /// See [`QueueProgress::is_blocked`](crate::QueueProgress::is_blocked).
+    pub is_blocked: bool,
+}
+
+/// What a group has left in a queue, from this offset on.
+pub fn pop_backlog<'a>(
+    access: &'a GroupAccess,
+    queue: &'a Queue,
+    from: u64,
+) -> BoxFuture<'a, Result<PopBacklog>> {
+    Box::pin(async move {
+        let operation = "query lag";
+        let asker = &access.client.admin().asker();
+        let asking = access.at_queue(asker, queue, |at, group| async move {
+            let (topic, number) = at.ids();
+            let request = Request::new(Opcode::QueryLag, operation).shard(at.place.shard);
+            let answer = asker.ask(&at.place.broker, request, |fbb| {
+                let queues = Some(fbb.create_vector(&[wire::QueueRef::new(topic, number)]));
+                wire::QueryLag::create(
+                    fbb,
+                    &wire::QueryLagArgs { group, queues, unacked_from: Some(from) },
+                )
+            });
+            let answer = answer.await?;
+            let table = answer.read::<wire::QueryLagAnswer<'_>>(operation)?;
+            if let Some(failed) = table.queues().into_iter().flatten().find(|it| it.status() != 0) {
+                return Err(Error::of_status(operation, Status::from_code(failed.status())));
+            }
+            let unacked = table.unacked_from().max(from)..table.unacked_to();
+            Ok(PopBacklog { unacked, is_blocked: table.blocked() })
+        });
+        asking.await
+    })
 }
 
 /// Whether queues with this broker's name may be on other brokers, so that it need not be online.

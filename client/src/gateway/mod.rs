@@ -26,7 +26,9 @@ pub use crate::registration::{ClientInfo, RegisteredClient};
 #[doc(hidden)]
 pub use crate::admin::ChangedUsers;
 #[doc(hidden)]
-pub use crate::consumer::foreign::{Fetched, Foreign, Holder, Return, has_moves};
+pub use crate::consumer::foreign::{
+    Fetched, Foreign, Holder, PopBacklog, Return, has_moves, nack, pop_backlog,
+};
 #[doc(hidden)]
 pub use crate::fence::Fence;
 #[doc(hidden)]

@@ -110,7 +110,10 @@ impl Asker {
         let operation = "query lag";
         let request = Request::new(Opcode::QueryLag, operation).shard(shard);
         let asking = self.ask_of(broker, request, queues, |fbb, queues| {
-            wire::QueryLag::create(fbb, &wire::QueryLagArgs { group, queues: Some(queues) })
+            wire::QueryLag::create(
+                fbb,
+                &wire::QueryLagArgs { group, queues: Some(queues), unacked_from: None },
+            )
         });
         let answer = asking.await?;
         let table = answer.read::<wire::QueryLagAnswer<'_>>(operation)?;

@@ -7,6 +7,8 @@
 //! - a released message comes before those that the client asks for afterwards;
 //! - when the link ends, nothing that was received for it stays hidden from others.
 
+use super::Amqp;
+use super::expiry::count_expired;
 use super::link::LinkId;
 use super::messages;
 use super::outgoing::Outgoing;
@@ -45,6 +47,7 @@ pub(super) enum Fed {
 
 /// See the module.
 pub(super) struct Feeder {
+    pub(super) amqp: Arc<Amqp>,
     pub(super) id: LinkId,
     pub(super) tap: Tap,
     pub(super) held: Arc<Held>,
@@ -127,6 +130,9 @@ impl Feeder {
         for message in received {
             let Some(payload) = messages::delivered(message.record(), message.attempts(), now_ms())
             else {
+                if !self.tap.is_browser() {
+                    count_expired(&self.amqp, message.record().topic(), 1);
+                }
                 leave_out(message).await;
                 continue;
             };
@@ -201,6 +207,6 @@ async fn leave_out(message: Taken) {
     if let Taken::Popped(received) = message
         && let Err(error) = received.ack().await
     {
-        tracing::debug!(%error, "a message that matches no selector will be checked again");
+        tracing::debug!(%error, "an expired or consumed message will be checked again");
     }
 }

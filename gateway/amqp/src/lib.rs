@@ -15,6 +15,7 @@
 //! | `selectors.rs` | JMS selectors as filters of brokers |
 //! | `subscriptions.rs`, `temporary.rs` | subscriptions that have a name; temporary queues and topics |
 //! | `sources.rs`, `feeder.rs`, `unsettled.rs`, `outgoing.rs` | messages for a client, and what becomes of them |
+//! | `expiry.rs` | expired messages that match no selector |
 //! | `coordinator.rs`, `transactions.rs`, `decisions.rs` | transactions, and how they ended |
 //! | `state.rs` | what all connections share |
 //! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
@@ -31,6 +32,7 @@ mod codec;
 mod conversation;
 mod coordinator;
 mod decisions;
+mod expiry;
 mod feeder;
 mod frame;
 pub mod fuzzing;

@@ -1,6 +1,7 @@
 //! What links lead to in the cluster.
 
 use super::Amqp;
+use super::expiry::SweptQueue;
 use super::feeder::{Fed, Feeder};
 use super::link::LinkId;
 use super::messages::{self, Origin};
@@ -78,6 +79,7 @@ pub(super) struct Outlet {
     temporary: Option<(Arc<Temporaries>, String)>,
     /// The group, the topic and the filter, for operators.
     shown: Option<(String, String, Filter)>,
+    _swept: Option<Arc<SweptQueue>>,
 }
 
 impl Resource {
@@ -180,6 +182,7 @@ pub(super) async fn attach(
         let Found { tap, held, subscribed } = found.inspect_err(undo)?;
         let (demand, demanded) = watch::channel(Demand::default());
         let feeder = Feeder {
+            amqp: Arc::clone(&amqp),
             id,
             tap,
             held,
@@ -196,9 +199,12 @@ pub(super) async fn attach(
             (None, Kind::Topic) => (source.topic().ok(), String::new()),
             (None, _) => (None, String::new()),
         };
+        let selects = source.kind == Kind::Queue && !source.is_copy && filter != Filter::all();
+        let swept =
+            topic.as_ref().filter(|_| selects).map(|topic| SweptQueue::hold(&amqp, topic, &group));
         let shown = topic.map(|topic| (group, topic, filter));
         let subscribed = subscribed.map(|subscribed| (amqp, subscribed));
-        let outlet = Outlet { demand, task, subscribed, temporary, shown };
+        let outlet = Outlet { demand, task, subscribed, temporary, shown, _swept: swept };
         return Ok((terminals, Resource::Outlet(Box::new(outlet))));
     }
     match attach.target.as_deref().map(Target::of) {

@@ -4,6 +4,7 @@ use super::Amqp;
 use super::temporary::Temporary;
 use super::terminus::Kind;
 use super::unsettled::Taken;
+use ringmq::gateway::pop_backlog;
 use ringmq::{
     ConsumeFrom, ErrorKind, Filter, GroupAccess, PullConsumer, Queue, Record, Result, SeekTo,
     SimpleConsumer, SimpleConsumerBuilder,
@@ -154,6 +155,11 @@ impl Tap {
         }
     }
 
+    /// Whether its messages stay in their queue.
+    pub(super) fn is_browser(&self) -> bool {
+        matches!(self, Tap::Browse(_)) || matches!(self, Tap::Read(reading) if reading.is_copy)
+    }
+
     /// The member of the group, if there is one.
     pub(super) fn consumer(&self) -> Option<SimpleConsumer> {
         match self {
@@ -234,7 +240,15 @@ impl Browsing {
         }
         let queues = self.queues.get_or_insert_default();
         while let Some((queue, next, end)) = queues.front_mut() {
-            let pulling = self.access.pull(queue, &self.filter, *next, max, Duration::ZERO);
+            let unacked = pop_backlog(&self.access, queue, *next).await?.unacked;
+            let from = unacked.start;
+            let until = unacked.end.min(*end);
+            if from >= until {
+                queues.pop_front();
+                continue;
+            }
+            let max = (until - from).min(max as u64) as usize;
+            let pulling = self.access.pull(queue, &self.filter, from, max, Duration::ZERO);
             let (records, next_offset) = match pulling.await {
                 Ok(pulled) => (pulled.records, pulled.next_offset),
                 Err(error) => (
@@ -242,11 +256,9 @@ impl Browsing {
                     self.amqp.figures.drops.skip_corrupt(Protocol::Amqp, queue, error)?,
                 ),
             };
-            let (from, until) = (*next, *end);
-            *next = next_offset.max(from + 1);
-            if *next >= until {
-                queues.pop_front();
-            }
+            // A selector may have matched messages beyond the range, which could be acknowledged.
+            let beyond = records.iter().map(Record::offset).find(|offset| *offset >= until);
+            *next = beyond.unwrap_or(next_offset).max(from + 1);
             let records = records.into_iter().filter(|record| record.offset() < until);
             let records: Vec<Taken> = records.map(|record| Taken::Read(record, 0)).collect();
             if !records.is_empty() {

@@ -2,6 +2,7 @@
 //! the gateway stops.
 
 use super::decisions::Decisions;
+use super::expiry::SweptQueues;
 use super::refusal::{Condition, Refusal};
 use super::subscriptions::Consumers;
 use ringmq_gateway_base::Base;
@@ -24,6 +25,7 @@ pub struct Amqp {
     /// Consumers of subscriptions that have a name.
     pub(super) consumers: Arc<Consumers>,
     pub(crate) decisions: Decisions,
+    pub(super) swept: SweptQueues,
     /// Each connection has a receiver, so it shows when all have ended.
     closing: watch::Sender<bool>,
 }
@@ -56,7 +58,14 @@ impl Amqp {
     /// The state of a gateway without connections.
     pub fn new(base: Arc<Base>) -> Amqp {
         let (clients, consumers, decisions) = Default::default();
-        Amqp { base, clients, consumers, decisions, closing: watch::Sender::new(false) }
+        Amqp {
+            base,
+            clients,
+            consumers,
+            decisions,
+            swept: SweptQueues::default(),
+            closing: watch::Sender::new(false),
+        }
     }
 
     /// Takes an id for a client, which must be the only one that has it.

@@ -15,7 +15,7 @@ use super::refusal::{Condition, Refusal};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use ring::rand::{SecureRandom, SystemRandom};
-use ringmq::gateway::{any_type, delayed_half};
+use ringmq::gateway::{any_type, delayed_half, nack};
 use ringmq::{Message, Producer, Record, Resolution, Transaction};
 use ringmq_gateway_base::users::Agent;
 use std::collections::{BTreeMap, HashMap};
@@ -199,7 +199,7 @@ async fn promised(ending: Ending, done: Option<Done>) -> Result<Option<Receipt>,
 /// Lets groups have messages of a transaction that is not committed.
 async fn release(amqp: &Amqp, receipts: Vec<Receipt>) {
     let released = receipts.iter().map(|Receipt { group, handle }| async {
-        amqp.group(&amqp.own, group).hide(handle, Duration::ZERO).await
+        nack(&amqp.group(&amqp.own, group), handle).await
     });
     for error in join_all(released).await.into_iter().filter_map(Result::err) {
         tracing::debug!(%error, "a message will be redelivered after its invisible time");

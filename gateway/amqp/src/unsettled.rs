@@ -4,11 +4,11 @@
 //! Invariant: a message is not hidden again once its client has said what became of it.
 
 use super::Amqp;
-use super::messages::expires_ms;
+use super::expiry::{count_expired, is_expired};
 use super::outgoing::{Done, Ending, Receipt, Settled};
+use ringmq::gateway::nack;
 use ringmq::{GroupAccess, Queue, ReceiptHandle, Received, Record, Result};
 use ringmq_gateway_base::invisible::until_settled;
-use ringmq_gateway_base::time::now_ms;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -220,8 +220,8 @@ impl Held {
         }
     }
 
-    /// Lets the group have a message again. The group gets messages in the order in which they are given back,
-    /// so this is the order of their queue.
+    /// Lets the group have a message again. A waiting consumer gets each at once, so they are given back in the
+    /// order of their queue.
     async fn return_to(
         &self,
         group: &GroupAccess,
@@ -235,7 +235,7 @@ impl Held {
         while self.unwanted().contains_key(&place) {
             let first = self.unwanted().pop_first();
             match first {
-                Some((_, (first, true))) => drop(group.hide(&first, Duration::ZERO).await?),
+                Some((_, (first, true))) => nack(group, &first).await?,
                 Some((_, (first, false))) => group.give_back(&first).await?,
                 None => break,
             }
@@ -293,10 +293,10 @@ async fn bury(
     let found = amqp.admin.pull(&queue, offset, 1).await?;
     let record = found.records.first().filter(|record| record.offset() == offset);
     // What nobody wants any more is no dead letter.
-    if let Some(record) = record
-        && expires_ms(record).is_none_or(|at| at > now_ms())
-    {
-        group.return_message(record, None, true, ERROR).await?;
+    match record {
+        Some(record) if is_expired(record) => count_expired(amqp, topic, 1),
+        Some(record) => _ = group.return_message(record, None, true, ERROR).await?,
+        None => {}
     }
     group.ack(handle).await
 }

@@ -7849,6 +7849,7 @@ impl<'a> GroupProgress<'a> {
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 10;
   pub const VT_RECENT_ATTEMPTS: ::flatbuffers::VOffsetT = 12;
   pub const VT_RECENT_FAILURES: ::flatbuffers::VOffsetT = 14;
+  pub const VT_BLOCKED: ::flatbuffers::VOffsetT = 16;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -7866,6 +7867,7 @@ impl<'a> GroupProgress<'a> {
     if let Some(x) = args.queues { builder.add_queues(x); }
     if let Some(x) = args.topic { builder.add_topic(x); }
     if let Some(x) = args.group { builder.add_group(x); }
+    builder.add_blocked(args.blocked);
     builder.finish()
   }
 
@@ -7914,6 +7916,14 @@ impl<'a> GroupProgress<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u64>(GroupProgress::VT_RECENT_FAILURES, Some(0)).unwrap()}
   }
+  /// New messages of one of the queues wait, because `max_pop_unwanted` others match no filter.
+  #[inline]
+  pub fn blocked(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(GroupProgress::VT_BLOCKED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for GroupProgress<'_> {
@@ -7928,6 +7938,7 @@ impl ::flatbuffers::Verifiable for GroupProgress<'_> {
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<u64>("recent_attempts", Self::VT_RECENT_ATTEMPTS, false)?
      .visit_field::<u64>("recent_failures", Self::VT_RECENT_FAILURES, false)?
+     .visit_field::<bool>("blocked", Self::VT_BLOCKED, false)?
      .finish();
     Ok(())
   }
@@ -7939,6 +7950,7 @@ pub struct GroupProgressArgs<'a> {
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub recent_attempts: u64,
     pub recent_failures: u64,
+    pub blocked: bool,
 }
 impl<'a> Default for GroupProgressArgs<'a> {
   #[inline]
@@ -7950,6 +7962,7 @@ impl<'a> Default for GroupProgressArgs<'a> {
       places: None,
       recent_attempts: 0,
       recent_failures: 0,
+      blocked: false,
     }
   }
 }
@@ -7984,6 +7997,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> GroupProgressBuilder<'a, 'b, 
     self.fbb_.push_slot::<u64>(GroupProgress::VT_RECENT_FAILURES, recent_failures, 0);
   }
   #[inline]
+  pub fn add_blocked(&mut self, blocked: bool) {
+    self.fbb_.push_slot::<bool>(GroupProgress::VT_BLOCKED, blocked, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> GroupProgressBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     GroupProgressBuilder {
@@ -8007,6 +8024,7 @@ impl ::core::fmt::Debug for GroupProgress<'_> {
       ds.field("places", &self.places());
       ds.field("recent_attempts", &self.recent_attempts());
       ds.field("recent_failures", &self.recent_failures());
+      ds.field("blocked", &self.blocked());
       ds.finish()
   }
 }

@@ -4799,6 +4799,7 @@ impl<'a> ::flatbuffers::Follow<'a> for QueryLag<'a> {
 impl<'a> QueryLag<'a> {
   pub const VT_GROUP: ::flatbuffers::VOffsetT = 4;
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 6;
+  pub const VT_UNACKED_FROM: ::flatbuffers::VOffsetT = 8;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4810,6 +4811,7 @@ impl<'a> QueryLag<'a> {
     args: &'args QueryLagArgs<'args>
   ) -> ::flatbuffers::WIPOffset<QueryLag<'bldr>> {
     let mut builder = QueryLagBuilder::new(_fbb);
+    if let Some(x) = args.unacked_from { builder.add_unacked_from(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
     builder.add_group(args.group);
     builder.finish()
@@ -4830,6 +4832,14 @@ impl<'a> QueryLag<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, QueueRef>>>(QueryLag::VT_QUEUES, None)}
   }
+  /// Asks for the unacknowledged messages of the first queue, from this offset on.
+  #[inline]
+  pub fn unacked_from(&self) -> Option<u64> {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(QueryLag::VT_UNACKED_FROM, None)}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryLag<'_> {
@@ -4840,6 +4850,7 @@ impl ::flatbuffers::Verifiable for QueryLag<'_> {
     v.visit_table(pos)?
      .visit_field::<u32>("group", Self::VT_GROUP, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueRef>>>("queues", Self::VT_QUEUES, false)?
+     .visit_field::<u64>("unacked_from", Self::VT_UNACKED_FROM, false)?
      .finish();
     Ok(())
   }
@@ -4847,6 +4858,7 @@ impl ::flatbuffers::Verifiable for QueryLag<'_> {
 pub struct QueryLagArgs<'a> {
     pub group: u32,
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueRef>>>,
+    pub unacked_from: Option<u64>,
 }
 impl<'a> Default for QueryLagArgs<'a> {
   #[inline]
@@ -4854,6 +4866,7 @@ impl<'a> Default for QueryLagArgs<'a> {
     QueryLagArgs {
       group: 0,
       queues: None,
+      unacked_from: None,
     }
   }
 }
@@ -4870,6 +4883,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryLagBuilder<'a, 'b, A> {
   #[inline]
   pub fn add_queues(&mut self, queues: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , QueueRef>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryLag::VT_QUEUES, queues);
+  }
+  #[inline]
+  pub fn add_unacked_from(&mut self, unacked_from: u64) {
+    self.fbb_.push_slot_always::<u64>(QueryLag::VT_UNACKED_FROM, unacked_from);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryLagBuilder<'a, 'b, A> {
@@ -4891,6 +4908,7 @@ impl ::core::fmt::Debug for QueryLag<'_> {
     let mut ds = f.debug_struct("QueryLag");
       ds.field("group", &self.group());
       ds.field("queues", &self.queues());
+      ds.field("unacked_from", &self.unacked_from());
       ds.finish()
   }
 }
@@ -4912,6 +4930,9 @@ impl<'a> ::flatbuffers::Follow<'a> for QueryLagAnswer<'a> {
 impl<'a> QueryLagAnswer<'a> {
   pub const VT_QUEUES: ::flatbuffers::VOffsetT = 4;
   pub const VT_STARTS: ::flatbuffers::VOffsetT = 6;
+  pub const VT_UNACKED_FROM: ::flatbuffers::VOffsetT = 8;
+  pub const VT_UNACKED_TO: ::flatbuffers::VOffsetT = 10;
+  pub const VT_BLOCKED: ::flatbuffers::VOffsetT = 12;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -4923,8 +4944,11 @@ impl<'a> QueryLagAnswer<'a> {
     args: &'args QueryLagAnswerArgs<'args>
   ) -> ::flatbuffers::WIPOffset<QueryLagAnswer<'bldr>> {
     let mut builder = QueryLagAnswerBuilder::new(_fbb);
+    builder.add_unacked_to(args.unacked_to);
+    builder.add_unacked_from(args.unacked_from);
     if let Some(x) = args.starts { builder.add_starts(x); }
     if let Some(x) = args.queues { builder.add_queues(x); }
+    builder.add_blocked(args.blocked);
     builder.finish()
   }
 
@@ -4944,6 +4968,29 @@ impl<'a> QueryLagAnswer<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'a, i64>>>(QueryLagAnswer::VT_STARTS, None)}
   }
+  /// The next consecutive offsets that the group's pops have not acknowledged. More may follow directly.
+  #[inline]
+  pub fn unacked_from(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(QueryLagAnswer::VT_UNACKED_FROM, Some(0)).unwrap()}
+  }
+  #[inline]
+  pub fn unacked_to(&self) -> u64 {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<u64>(QueryLagAnswer::VT_UNACKED_TO, Some(18446744073709551615)).unwrap()}
+  }
+  /// As in `admin.GroupProgress`.
+  #[inline]
+  pub fn blocked(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(QueryLagAnswer::VT_BLOCKED, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for QueryLagAnswer<'_> {
@@ -4954,6 +5001,9 @@ impl ::flatbuffers::Verifiable for QueryLagAnswer<'_> {
     v.visit_table(pos)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, QueueLag>>>("queues", Self::VT_QUEUES, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, i64>>>("starts", Self::VT_STARTS, false)?
+     .visit_field::<u64>("unacked_from", Self::VT_UNACKED_FROM, false)?
+     .visit_field::<u64>("unacked_to", Self::VT_UNACKED_TO, false)?
+     .visit_field::<bool>("blocked", Self::VT_BLOCKED, false)?
      .finish();
     Ok(())
   }
@@ -4961,6 +5011,9 @@ impl ::flatbuffers::Verifiable for QueryLagAnswer<'_> {
 pub struct QueryLagAnswerArgs<'a> {
     pub queues: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, QueueLag>>>,
     pub starts: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, i64>>>,
+    pub unacked_from: u64,
+    pub unacked_to: u64,
+    pub blocked: bool,
 }
 impl<'a> Default for QueryLagAnswerArgs<'a> {
   #[inline]
@@ -4968,6 +5021,9 @@ impl<'a> Default for QueryLagAnswerArgs<'a> {
     QueryLagAnswerArgs {
       queues: None,
       starts: None,
+      unacked_from: 0,
+      unacked_to: 18446744073709551615,
+      blocked: false,
     }
   }
 }
@@ -4984,6 +5040,18 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> QueryLagAnswerBuilder<'a, 'b,
   #[inline]
   pub fn add_starts(&mut self, starts: ::flatbuffers::WIPOffset<::flatbuffers::Vector<'b , i64>>) {
     self.fbb_.push_slot_always::<::flatbuffers::WIPOffset<_>>(QueryLagAnswer::VT_STARTS, starts);
+  }
+  #[inline]
+  pub fn add_unacked_from(&mut self, unacked_from: u64) {
+    self.fbb_.push_slot::<u64>(QueryLagAnswer::VT_UNACKED_FROM, unacked_from, 0);
+  }
+  #[inline]
+  pub fn add_unacked_to(&mut self, unacked_to: u64) {
+    self.fbb_.push_slot::<u64>(QueryLagAnswer::VT_UNACKED_TO, unacked_to, 18446744073709551615);
+  }
+  #[inline]
+  pub fn add_blocked(&mut self, blocked: bool) {
+    self.fbb_.push_slot::<bool>(QueryLagAnswer::VT_BLOCKED, blocked, false);
   }
   #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> QueryLagAnswerBuilder<'a, 'b, A> {
@@ -5005,6 +5073,9 @@ impl ::core::fmt::Debug for QueryLagAnswer<'_> {
     let mut ds = f.debug_struct("QueryLagAnswer");
       ds.field("queues", &self.queues());
       ds.field("starts", &self.starts());
+      ds.field("unacked_from", &self.unacked_from());
+      ds.field("unacked_to", &self.unacked_to());
+      ds.field("blocked", &self.blocked());
       ds.finish()
   }
 }

@@ -1748,6 +1748,7 @@ impl<'a> ChangeInvisible<'a> {
   pub const VT_INVISIBLE_MS: ::flatbuffers::VOffsetT = 8;
   pub const VT_UNCOUNTED: ::flatbuffers::VOffsetT = 10;
   pub const VT_KEEPS_RECEIPT: ::flatbuffers::VOffsetT = 12;
+  pub const VT_IN_ORDER: ::flatbuffers::VOffsetT = 14;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1762,6 +1763,7 @@ impl<'a> ChangeInvisible<'a> {
     builder.add_invisible_ms(args.invisible_ms);
     if let Some(x) = args.receipts { builder.add_receipts(x); }
     builder.add_group(args.group);
+    builder.add_in_order(args.in_order);
     builder.add_keeps_receipt(args.keeps_receipt);
     builder.add_uncounted(args.uncounted);
     builder.finish()
@@ -1806,6 +1808,14 @@ impl<'a> ChangeInvisible<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<bool>(ChangeInvisible::VT_KEEPS_RECEIPT, Some(false)).unwrap()}
   }
+  /// As `uncounted`, so the messages keep their places among those that were given back, but the attempt counts.
+  #[inline]
+  pub fn in_order(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(ChangeInvisible::VT_IN_ORDER, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for ChangeInvisible<'_> {
@@ -1819,6 +1829,7 @@ impl ::flatbuffers::Verifiable for ChangeInvisible<'_> {
      .visit_field::<u32>("invisible_ms", Self::VT_INVISIBLE_MS, false)?
      .visit_field::<bool>("uncounted", Self::VT_UNCOUNTED, false)?
      .visit_field::<bool>("keeps_receipt", Self::VT_KEEPS_RECEIPT, false)?
+     .visit_field::<bool>("in_order", Self::VT_IN_ORDER, false)?
      .finish();
     Ok(())
   }
@@ -1829,6 +1840,7 @@ pub struct ChangeInvisibleArgs<'a> {
     pub invisible_ms: u32,
     pub uncounted: bool,
     pub keeps_receipt: bool,
+    pub in_order: bool,
 }
 impl<'a> Default for ChangeInvisibleArgs<'a> {
   #[inline]
@@ -1839,6 +1851,7 @@ impl<'a> Default for ChangeInvisibleArgs<'a> {
       invisible_ms: 0,
       uncounted: false,
       keeps_receipt: false,
+      in_order: false,
     }
   }
 }
@@ -1869,6 +1882,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> ChangeInvisibleBuilder<'a, 'b
     self.fbb_.push_slot::<bool>(ChangeInvisible::VT_KEEPS_RECEIPT, keeps_receipt, false);
   }
   #[inline]
+  pub fn add_in_order(&mut self, in_order: bool) {
+    self.fbb_.push_slot::<bool>(ChangeInvisible::VT_IN_ORDER, in_order, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> ChangeInvisibleBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     ChangeInvisibleBuilder {
@@ -1891,6 +1908,7 @@ impl ::core::fmt::Debug for ChangeInvisible<'_> {
       ds.field("invisible_ms", &self.invisible_ms());
       ds.field("uncounted", &self.uncounted());
       ds.field("keeps_receipt", &self.keeps_receipt());
+      ds.field("in_order", &self.in_order());
       ds.finish()
   }
 }

@@ -24,6 +24,7 @@ use ringmq_schema::consume::{QueryLag, QueryLagAnswer, QueryLagAnswerArgs, Queue
 use ringmq_schema::error::Status;
 use ringmq_schema::names::DEAD_LETTER_PREFIX;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Time between the beginnings of two rounds.
@@ -342,12 +343,32 @@ pub(crate) fn query_lag<M: Memory>(
             *start = 0;
         }
     }
+    let ids = || queues.iter().map(|it| QueueId { topic: it.topic(), queue: it.queue() });
+    let blocked = ids().any(|id| cx.is_blocked(group, id));
+    let asked =
+        ids().next().and_then(|id| cx.state.pops.get(group, id)).zip(request.unacked_from());
+    let unacked = asked.map_or(0..u64::MAX, |(flights, from)| next_unacked(flights, from));
     cx.answer(asker, out, |fbb| {
         let (queues, starts) = (fbb.create_vector(&found), fbb.create_vector(&starts));
-        let args = QueryLagAnswerArgs { queues: Some(queues), starts: Some(starts) };
+        let args = QueryLagAnswerArgs {
+            queues: Some(queues),
+            starts: Some(starts),
+            unacked_from: unacked.start,
+            unacked_to: unacked.end,
+            blocked,
+        };
         QueryLagAnswer::create(fbb, &args)
     });
     Ok(())
+}
+
+/// The next consecutive offsets that are not acknowledged.
+fn next_unacked(flights: &Flights, from: u64) -> Range<u64> {
+    let mut offsets =
+        flights.after(from.checked_sub(1)).map(|(offset, _)| offset).take(OFFSETS_A_STEP);
+    let Some(first) = offsets.next() else { return flights.next().max(from)..u64::MAX };
+    let more = offsets.zip(first + 1..).take_while(|(offset, next)| offset == next).count();
+    first..first + 1 + more as u64
 }
 
 fn lag_of<M: Memory>(

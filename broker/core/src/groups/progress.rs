@@ -31,6 +31,7 @@ struct Part {
     names: (String, String),
     queues: Vec<QueueProgress>,
     attempts: AttemptCounts,
+    is_blocked: bool,
 }
 
 pub(crate) fn list_progress<M: Memory>(
@@ -72,6 +73,7 @@ pub(crate) fn list_progress<M: Memory>(
         match parts.last_mut() {
             Some(part) if (part.group, part.topic) == (group, queue.topic) => {
                 part.queues.push(found);
+                part.is_blocked |= cx.is_blocked(group, queue);
             }
             _ => {
                 let registry = &cx.state.registry;
@@ -90,6 +92,7 @@ pub(crate) fn list_progress<M: Memory>(
                     names,
                     attempts,
                     queues: vec![found],
+                    is_blocked: cx.is_blocked(group, queue),
                 });
             }
         }
@@ -109,6 +112,7 @@ pub(crate) fn list_progress<M: Memory>(
                 places: names.write(fbb),
                 recent_attempts: part.attempts.all,
                 recent_failures: part.attempts.failed,
+                blocked: part.is_blocked,
             };
             groups.push(GroupProgress::create(fbb, &args));
         }

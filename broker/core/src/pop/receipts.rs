@@ -43,8 +43,8 @@ impl<B: Block> Poppers<B> {
             );
             return Err(refuse(Status::BadRequest, text));
         }
-        let is_uncounted = request.uncounted();
-        if is_uncounted && request.invisible_ms() > 0 {
+        let is_release = request.uncounted() || request.in_order();
+        if is_release && request.invisible_ms() > 0 {
             let text = format!(
                 "released messages are available immediately: their invisible time must be 0, not \
                  {} ms",
@@ -53,9 +53,9 @@ impl<B: Block> Poppers<B> {
             return Err(refuse(Status::BadRequest, text));
         }
         let until_ms = cx.state.pops.now_ms(now).saturating_add(i64::from(request.invisible_ms()));
-        let nonce = if is_uncounted { 0 } else { cx.state.pops.new_nonce() };
+        let nonce = if is_release { 0 } else { cx.state.pops.new_nonce() };
         let mut ops = OpWriter::new(group, cx.state.pops.now_ms(now));
-        let keeps_receipt = request.keeps_receipt() && !is_uncounted;
+        let keeps_receipt = request.keeps_receipt() && !is_release;
         let mut changed = Vec::with_capacity(receipts.len());
         for receipt in receipts {
             let id = QueueId { topic: receipt.topic(), queue: receipt.queue() };
@@ -63,13 +63,15 @@ impl<B: Block> Poppers<B> {
                 Err(status) => Changed::new(0, 0, status.code(), 0, 0),
                 // Its time was over, and a filter has left it to others. It no longer holds back its
                 // message group, which would overtake it while it is hidden.
-                Ok(flight) if flight.is_left() && !is_uncounted => {
+                Ok(flight) if flight.is_left() && !is_release => {
                     Changed::new(0, 0, Status::BadReceipt.code(), 0, 0)
                 }
                 Ok(flight) => {
                     let nonce = if keeps_receipt { flight.nonce } else { nonce };
-                    let flight = if is_uncounted {
+                    let flight = if request.uncounted() {
                         flight.given_back()
+                    } else if is_release {
+                        Flight { attempt: flight.attempt, ..flight.given_back() }
                     } else {
                         Flight { until_ms, nonce, ..flight }
                     };
@@ -95,6 +97,14 @@ impl<B: Block> Poppers<B> {
 }
 
 impl<M: Memory> Context<M> {
+    /// Whether pops with filters get none of a queue's new messages, because too many match no filter.
+    pub(crate) fn is_blocked(&self, group: u32, id: QueueId) -> bool {
+        let both = self.state.pops.get(group, id).zip(self.state.queues.get(id));
+        both.is_some_and(|(flights, queue)| {
+            flights.left() >= self.config.pop_unwanted && flights.next() < queue.visible
+        })
+    }
+
     /// Sets a group to another offset. What it has in flight is forgotten, and its receipts count
     /// no more.
     pub(crate) fn reset_popped(

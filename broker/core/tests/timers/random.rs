@@ -111,7 +111,7 @@ impl World {
         let group = read_table::<GroupAnswer<'_>>(&answer.table).unwrap().group().unwrap().id();
         let answer = self.desk.call(Opcode::QueryLag, &[], |fbb| {
             let queues = Some(fbb.create_vector(&[QueueRef::new(self.topic, 0)]));
-            QueryLag::create(fbb, &QueryLagArgs { group, queues })
+            QueryLag::create(fbb, &QueryLagArgs { group, queues, unacked_from: None })
         });
         let table = read_table::<QueryLagAnswer<'_>>(&answer.table).unwrap();
         table.queues().unwrap().get(0).delayed()

@@ -45,7 +45,9 @@ pub(super) fn notes(context: &Context<'_>) -> Vec<Note> {
 fn note(context: &Context<'_>, finding: &Finding) -> Note {
     let root = &context.ask.root;
     let link = match finding.kind {
-        Kind::UnreadExpire | Kind::GroupFailing => context.link("groups", &finding.subject),
+        Kind::UnreadExpire | Kind::GroupFailing | Kind::GroupBlocked => {
+            context.link("groups", &finding.subject)
+        }
         Kind::DeadLetters => format!("{root}dead-letters"),
         _ => format!("{root}brokers"),
     };

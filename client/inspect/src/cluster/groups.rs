@@ -80,6 +80,8 @@ pub struct GroupRow {
     pub recent_attempts: u64,
     /// Those of them that failed.
     pub recent_failures: u64,
+    /// A topic in which it has reached `max_pop_unwanted`.
+    pub blocked_in: Option<Arc<str>>,
     /// The retry topic's queue with the newest failed message, and the offset after it.
     pub last_failed: Option<(Queue, u64)>,
     /// Messages that used up their attempts.
@@ -189,6 +191,9 @@ impl GroupRows {
             row.last_commit = row.last_commit.max(told.committed_at);
             row.recent_attempts += told.recent_attempts;
             row.recent_failures += told.recent_failures;
+            if told.is_blocked {
+                row.blocked_in = Some(Arc::clone(&told.queue.topic));
+            }
             let rates =
                 self.queues.entry((Arc::clone(&told.group), told.queue.clone())).or_default();
             let arrived = rates.arrived.note(told.max_offset, now);

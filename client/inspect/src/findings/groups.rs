@@ -31,6 +31,10 @@ pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
             );
             found.push(Finding::new(Kind::GroupFailing, Warning, &group.name, text, advice()));
         }
+        if let Some(cause) = crate::cause::blocked(group) {
+            let text = format!("this group {}", cause.summary);
+            found.push(Finding::new(Kind::GroupBlocked, Warning, &group.name, text, cause.detail));
+        }
         if group.oldest > GROUP_LAG {
             let (messages, waits) = (count(group.waiting, "message"), age(group.oldest));
             let cause = group.cause.as_ref().map_or_else(String::new, |why| format!(". {why}"));

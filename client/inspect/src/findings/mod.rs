@@ -103,6 +103,8 @@ pub enum Kind {
     GroupLag,
     /// Most delivery attempts of a group fail.
     GroupFailing,
+    /// A group has reached `max_pop_unwanted`.
+    GroupBlocked,
     /// Messages expire before a group has read them.
     UnreadExpire,
     /// A group has dead letters.

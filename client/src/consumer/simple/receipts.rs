@@ -50,6 +50,8 @@ pub(crate) struct Receipts {
 pub(crate) enum Settle {
     Ack,
     GiveBack,
+    /// The same, but the attempt counts.
+    Nack,
     /// The name of the operation, and the invisible time in ms.
     Hide(&'static str, u32),
     /// The receipt stays valid.
@@ -113,6 +115,9 @@ impl Receipts {
             Settle::GiveBack => self.give_back(&target, &[receipt]).await,
             Settle::Hide(operation, ms) => {
                 return self.change_one(operation, &target, receipt, Change::Hide(ms)).await;
+            }
+            Settle::Nack => {
+                return self.change_one(GIVE_BACK, &target, receipt, Change::Nack).await;
             }
             Settle::Renew(ms) => {
                 return self.change_one("hide", &target, receipt, Change::Renew(ms)).await;
@@ -207,6 +212,7 @@ impl Receipts {
         let (invisible_ms, uncounted) = match change {
             Change::Hide(invisible_ms) | Change::Renew(invisible_ms) => (invisible_ms, false),
             Change::GiveBack => (0, true),
+            Change::Nack => (0, false),
         };
         connection
             .call(request, self.limit, |fbb| {
@@ -217,6 +223,7 @@ impl Receipts {
                     invisible_ms,
                     uncounted,
                     keeps_receipt: matches!(change, Change::Renew(_)),
+                    in_order: matches!(change, Change::Nack),
                 };
                 ChangeInvisible::create(fbb, &args)
             })
@@ -233,6 +240,8 @@ enum Change {
     Renew(u32),
     /// They are available at once, and their hand-out does not count as an attempt.
     GiveBack,
+    /// The same, but it counts.
+    Nack,
 }
 
 /// Takes acknowledgements that wait for a target. Removes the target if there are none.

@@ -408,6 +408,7 @@ impl Words {
                 receipts,
                 invisible_ms: ms,
                 uncounted,
+                in_order: ms == 0 && wire.len() % 4 == 2,
                 ..Default::default()
             };
             wire_pop::ChangeInvisible::create(fbb, &args)

@@ -1,0 +1,113 @@
+//! Expired messages. Brokers know no time to live, so the gateway drops those that it receives. One that
+//! matches no selector is never received, and enough of them would block their queue (`max_pop_unwanted`).
+//!
+//! Invariant: a gateway has one sweeper for each queue that has consumers with selectors there.
+
+use super::Amqp;
+use super::messages::{EXPIRES, expires_ms};
+use futures_util::future::join_all;
+use ringmq::gateway::{known_queues, pop_backlog};
+use ringmq::{ConsumeFrom, Filter, Record, Result};
+use ringmq_gateway_base::drops::{DropReason, Protocol};
+use ringmq_gateway_base::invisible::INVISIBLE;
+use ringmq_gateway_base::time::now_ms;
+use ringmq_schema::limits::POP_RECORDS_MAX;
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+/// How often a sweeper asks whether its queue is blocked.
+const PAUSE: Duration = Duration::from_secs(1);
+/// A sweep reads all messages that block the queue, so the pause doubles up to this while none has expired.
+const PAUSE_MAX: Duration = Duration::from_secs(16);
+/// A sweep ends when it gets no message for this long.
+const WAIT: Duration = Duration::from_secs(2);
+
+/// A JMS queue, which is swept for as long as a consumer holds this.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct SweptQueue {
+    topic: Arc<str>,
+    group: String,
+}
+
+/// The queues that have a sweeper.
+#[derive(Default)]
+pub(super) struct SweptQueues(Mutex<HashSet<Arc<SweptQueue>>>);
+
+impl SweptQueues {
+    fn lock(&self) -> MutexGuard<'_, HashSet<Arc<SweptQueue>>> {
+        self.0.lock().expect("nothing panics with it locked")
+    }
+
+    /// Removes a queue if only its sweeper and this set hold it.
+    fn remove_unused(&self, queue: &Arc<SweptQueue>) -> bool {
+        let mut all = self.lock();
+        Arc::strong_count(queue) == 2 && all.remove(queue)
+    }
+}
+
+impl SweptQueue {
+    /// Starts the sweeper of a queue, unless it runs.
+    pub(super) fn hold(amqp: &Arc<Amqp>, topic: &str, group: &str) -> Arc<SweptQueue> {
+        let queue = Arc::new(SweptQueue { topic: topic.into(), group: group.to_owned() });
+        let mut all = amqp.swept.lock();
+        if let Some(known) = all.get(&queue) {
+            return Arc::clone(known);
+        }
+        all.insert(Arc::clone(&queue));
+        tokio::spawn(Arc::clone(&queue).run(Arc::clone(amqp)));
+        queue
+    }
+
+    async fn run(self: Arc<Self>, amqp: Arc<Amqp>) {
+        let mut pause = PAUSE;
+        while !amqp.swept.remove_unused(&self) {
+            let is_blocked = self.is_blocked(&amqp).await;
+            let swept = if is_blocked { self.sweep(&amqp).await } else { Ok(true) };
+            if let Err(error) = &swept {
+                tracing::warn!(%error, group = self.group, "expired messages cannot be removed");
+            }
+            pause = if swept.unwrap_or(false) { PAUSE } else { PAUSE_MAX.min(pause * 2) };
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn is_blocked(&self, amqp: &Amqp) -> bool {
+        let access = amqp.group(&amqp.own, &self.group);
+        let queues = known_queues(&amqp.client, &self.topic);
+        let asking: Vec<_> =
+            queues.iter().map(|queue| pop_backlog(&access, queue, u64::MAX)).collect();
+        // The consumers get nothing from a broker that does not respond either.
+        join_all(asking).await.into_iter().flatten().any(|backlog| backlog.is_blocked)
+    }
+
+    /// Consumes the expired messages. Returns whether there were any.
+    async fn sweep(&self, amqp: &Amqp) -> Result<bool> {
+        let expired = Filter::sql(format!("{EXPIRES} BETWEEN 0 AND {}", now_ms()));
+        let consumer = amqp.client.simple_consumer(&*self.group).subscribe(&*self.topic, expired);
+        let consumer = consumer.keep_unwanted(true).invisible_for(INVISIBLE);
+        let consumer = consumer.from(ConsumeFrom::First).build().await?;
+        let mut has_dropped = false;
+        loop {
+            let received = consumer.receive(POP_RECORDS_MAX, WAIT).await?;
+            // Brokers also deliver what a filter cannot judge.
+            let (expired, others): (Vec<_>, Vec<_>) =
+                received.into_iter().partition(|it| is_expired(it.record()));
+            drop(consumer.give_back(others).await);
+            let dropped = consumer.ack_batch(expired).await.into_iter().flatten().count();
+            if dropped == 0 {
+                return consumer.close(WAIT).await.map(|()| has_dropped);
+            }
+            count_expired(amqp, &self.topic, dropped as u64);
+            has_dropped = true;
+        }
+    }
+}
+
+pub(super) fn is_expired(record: &Record) -> bool {
+    expires_ms(record).is_some_and(|at| at <= now_ms())
+}
+
+pub(super) fn count_expired(amqp: &Amqp, topic: &str, count: u64) {
+    amqp.figures.drops.record(Protocol::Amqp, DropReason::Expired, count, &topic);
+}
