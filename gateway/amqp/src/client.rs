@@ -353,20 +353,21 @@ impl Client {
                 None => None,
             };
             let Some(owner) = &self.owner else { return };
-            let (message, is_own) = match links::message(owner, id, place, &incoming) {
+            let (mut message, charge) = match links::message(owner, id, place, &incoming) {
                 Ok(message) => message,
                 Err(refusal) => {
                     self.stored(id, incoming, Err(refusal));
                     continue;
                 }
             };
-            let agent = if is_own { &self.amqp.own } else { &owner.identity.agent };
+            let agent = if charge.is_some() { &self.amqp.own } else { &owner.identity.agent };
             let agent = Arc::clone(agent);
             if let Some(transaction) = incoming.transaction.clone() {
                 match self.transactions.begin(&transaction) {
                     Ok(number) => {
                         let amqp = Arc::clone(&self.amqp);
-                        let storing = transactions::store(amqp, agent, transaction, message);
+                        let storing =
+                            transactions::store(amqp, agent, transaction, message, charge);
                         let begun =
                             storing.map(move |it| Answered::Begun(id, incoming, number, it));
                         self.answers.push(begun.boxed());
@@ -377,6 +378,12 @@ impl Client {
             }
             let amqp = Arc::clone(&self.amqp);
             let taking = async move {
+                if let Some(charge) = charge {
+                    message = match charge.apply(&amqp, message).boxed().await {
+                        Ok(message) => message,
+                        Err(refusal) => return (id, incoming, Err(refusal)),
+                    };
+                }
                 let taken = async { agent.patient(&amqp.config).await?.enqueue(message).await };
                 let taken = taken.await.map_err(Refusal::from);
                 (id, incoming, taken)
@@ -441,7 +448,8 @@ impl Client {
                 state
             }
             Err(refusal) => {
-                let refusal = links::not_stored(refusal, &incoming);
+                let refusal =
+                    links::not_stored(&self.amqp, self.owner.as_ref(), refusal, &incoming);
                 tracing::info!(address = %self.visitor.address, %refusal, "a message of an AMQP client is refused");
                 figures.amqp_refused.fetch_add(1, Relaxed);
                 if let Some(transaction) = &incoming.transaction {

@@ -14,6 +14,7 @@
 //! | `sections.rs`, `properties.rs`, `messages.rs` | messages in both directions |
 //! | `selectors.rs` | JMS selectors as filters of brokers |
 //! | `subscriptions.rs`, `temporary.rs` | subscriptions that have a name; temporary queues and topics |
+//! | `charges.rs` | what users store in temporary destinations |
 //! | `sources.rs`, `feeder.rs`, `unsettled.rs`, `outgoing.rs` | messages for a client, and what becomes of them |
 //! | `expiry.rs` | expired messages that match no selector |
 //! | `coordinator.rs`, `transactions.rs`, `decisions.rs` | transactions, and how they ended |
@@ -27,6 +28,7 @@
 //! messages of a client stay invisible to others for as long as it is connected. A transaction is
 //! committed by one record, which any gateway can carry out.
 
+mod charges;
 mod client;
 mod codec;
 mod conversation;

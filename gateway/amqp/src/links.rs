@@ -1,6 +1,7 @@
 //! What links lead to in the cluster.
 
 use super::Amqp;
+use super::charges::Charge;
 use super::expiry::SweptQueue;
 use super::feeder::{Fed, Feeder};
 use super::link::LinkId;
@@ -17,7 +18,7 @@ use super::temporary::{self, TOPIC, Temporaries, Temporary};
 use super::terminus::{Kind, Target, Terminus, explained, with_address};
 use super::unsettled::{self, Held};
 use ringmq::{ClientInfo, ConsumeFrom, ErrorKind, Filter, Message, SimpleConsumerBuilder};
-use ringmq_access::{Action, Resource as Guarded, User};
+use ringmq_access::{Action, Resource as Guarded, User, gate};
 use ringmq_gateway_base::NAME;
 use ringmq_gateway_base::invisible::INVISIBLE;
 use ringmq_gateway_base::time::now_ms;
@@ -37,6 +38,39 @@ pub(super) struct Owner {
     /// Its user and address, which stay the same if it opens a connection for each message.
     pub(super) sender: Arc<str>,
     pub(super) temporaries: Arc<Temporaries>,
+}
+
+impl Owner {
+    /// Checks a right by the gateway's copy of the users. Routes and the gateway's own requests pass no
+    /// such check at a broker, and would reveal what other users have.
+    fn check(&self, amqp: &Amqp, action: Action, resource: Guarded<'_>) -> Result<(), Refusal> {
+        let Identity { user, address, .. } = &self.identity;
+        if user.is_empty() {
+            return Ok(());
+        }
+        let checked = match amqp.accounts.user(user) {
+            Some(user) => {
+                gate::require(&user, action, resource, *address).map_err(|it| it.to_string())
+            }
+            None => Err(format!("user {user} was deleted")),
+        };
+        checked.map_err(|text| Refusal::new(Condition::Unauthorized, text))
+    }
+
+    /// The same, but only a current copy denies.
+    pub(super) async fn require(
+        &self,
+        amqp: &Amqp,
+        action: Action,
+        resource: Guarded<'_>,
+    ) -> Result<(), Refusal> {
+        if self.check(amqp, action, resource).is_ok() {
+            return Ok(());
+        }
+        let refreshed = amqp.accounts.refresh().await;
+        refreshed.map_err(|error| Refusal::new(Condition::ResourceLimit, error.to_string()))?;
+        self.check(amqp, action, resource)
+    }
 }
 
 /// Where a message goes.
@@ -217,7 +251,7 @@ pub(super) async fn attach(
         Some(Target::Place(target)) => {
             let place = target.address.as_deref().map(Place::of).transpose()?;
             if let Some(Place::Topic(topic)) = &place {
-                let found = find_topic(&amqp, &owner, topic).await;
+                let found = find_topic(&amqp, &owner, Action::Publish, topic).await;
                 found.map_err(|refusal| explained(refusal, target.address.as_deref()))?;
             }
             Ok((terminals(vec!["DELAYED_DELIVERY"]), Resource::Inlet(place)))
@@ -238,8 +272,14 @@ fn unsupported(what: &str) -> Refusal {
     Refusal::new(Condition::NotImplemented, format!("{what} is not supported"))
 }
 
-/// Finds a topic. Creates it if the brokers want that.
-async fn find_topic(amqp: &Amqp, owner: &Owner, topic: &str) -> Result<(), Refusal> {
+/// Finds a topic with which the user may do this. Creates it if the brokers want that.
+async fn find_topic(
+    amqp: &Amqp,
+    owner: &Owner,
+    action: Action,
+    topic: &str,
+) -> Result<(), Refusal> {
+    owner.require(amqp, action, Guarded::of_topic(topic)).await?;
     let producer = owner.identity.agent.patient(&amqp.config).await?;
     match producer.queues(topic).await {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -270,7 +310,7 @@ async fn consume(
         Kind::Queue => {
             let (topic, group) = source.queue()?;
             let consumer = pop(owner, &topic, &group, filter.clone(), ConsumeFrom::First);
-            match find_topic(amqp, owner, &topic).await {
+            match find_topic(amqp, owner, Action::Subscribe, &topic).await {
                 // The first dead letter creates its topic.
                 Err(refusal)
                     if refusal.condition == Condition::NotFound
@@ -302,7 +342,7 @@ async fn consume(
                 return Err(unsupported("a topic with wildcards"));
             }
             let topic = source.topic()?;
-            find_topic(amqp, owner, &topic).await?;
+            find_topic(amqp, owner, Action::Subscribe, &topic).await?;
             if !source.is_lasting && !source.is_shared {
                 let (back, returned) = mpsc::unbounded_channel();
                 let tap = Tap::read(agent, &topic, filter, returned).await?;
@@ -356,19 +396,32 @@ fn pop(
 }
 
 /// Why a message was not stored, with the name that it has for its destination.
-pub(super) fn not_stored(refusal: Refusal, incoming: &Incoming) -> Refusal {
+pub(super) fn not_stored(
+    amqp: &Amqp,
+    owner: Option<&Owner>,
+    refusal: Refusal,
+    incoming: &Incoming,
+) -> Refusal {
     let sections = Sections::read(incoming.payload.clone()).ok();
-    explained(refusal, sections.as_ref().and_then(messages::address))
+    let address = sections.as_ref().and_then(messages::address);
+    // A producer without a destination was not checked when it attached.
+    let denial = match (owner, address.map(Place::of)) {
+        (Some(owner), Some(Ok(Place::Topic(topic)))) => {
+            owner.check(amqp, Action::Publish, Guarded::of_topic(&topic)).err()
+        }
+        _ => None,
+    };
+    explained(denial.unwrap_or(refusal), address)
 }
 
-/// The message for the cluster. The gateway itself sends those for temporary destinations: users have no
-/// rights in their topic.
+/// The message for the cluster. The gateway itself sends those for temporary destinations, because users have
+/// no rights in their topic. These come with a charge.
 pub(super) fn message(
     owner: &Owner,
     id: LinkId,
     place: Option<Place>,
     incoming: &Incoming,
-) -> Result<(Message, bool), Refusal> {
+) -> Result<(Message, Option<Charge>), Refusal> {
     let sections = Sections::read(incoming.payload.clone())?;
     let now_ms = now_ms();
     let place = match place {
@@ -392,5 +445,9 @@ pub(super) fn message(
         user,
         tag,
     };
-    Ok((messages::stored(sections, &topic, &origin, now_ms)?, tag.is_some()))
+    let charge = tag.map(|_| Charge {
+        user: Arc::clone(&owner.identity.user),
+        due_ms: messages::due_ms(&sections.annotations, now_ms).unwrap_or(0),
+    });
+    Ok((messages::stored(sections, &topic, &origin, now_ms)?, charge))
 }

@@ -5,6 +5,7 @@ use super::value::{Value, ValueExt};
 use fe2o3_amqp_types::definitions::{self, ErrorCondition};
 use ringmq::{Error, ErrorKind};
 use ringmq_gateway_base::passwords::Rejected;
+use ringmq_schema::error::Status;
 use std::fmt;
 
 /// What went wrong, by the names of the standard.
@@ -90,6 +91,7 @@ impl From<Malformed> for Refusal {
 impl From<Error> for Refusal {
     fn from(error: Error) -> Refusal {
         let condition = match error.kind() {
+            _ if error.status() == Some(Status::TooMany) => Condition::ResourceLimit,
             ErrorKind::Denied => Condition::Unauthorized,
             ErrorKind::Invalid | ErrorKind::BadFilter => Condition::InvalidField,
             ErrorKind::NotFound => Condition::NotFound,

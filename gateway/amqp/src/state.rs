@@ -1,6 +1,7 @@
 //! What the connections of AMQP clients share: which ids are taken, who consumes which subscription, and that
 //! the gateway stops.
 
+use super::charges::Ledgers;
 use super::decisions::Decisions;
 use super::expiry::SweptQueues;
 use super::refusal::{Condition, Refusal};
@@ -26,6 +27,7 @@ pub struct Amqp {
     pub(super) consumers: Arc<Consumers>,
     pub(crate) decisions: Decisions,
     pub(super) swept: SweptQueues,
+    pub(super) ledgers: Ledgers,
     /// Each connection has a receiver, so it shows when all have ended.
     closing: watch::Sender<bool>,
 }
@@ -64,6 +66,7 @@ impl Amqp {
             consumers,
             decisions,
             swept: SweptQueues::default(),
+            ledgers: Ledgers::default(),
             closing: watch::Sender::new(false),
         }
     }

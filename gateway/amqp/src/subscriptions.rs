@@ -8,7 +8,8 @@ use super::links::Owner;
 use super::refusal::{Condition, Refusal};
 use super::terminus::{Terminus, group_of};
 use super::value::{Value, ValueExt};
-use ringmq::{ConnectedClient, ErrorKind, GroupSpec};
+use ringmq::{ConnectedClient, ErrorKind, GroupSettings, GroupSpec};
+use ringmq_access::{Action, Resource};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -106,7 +107,7 @@ pub(super) async fn subscribe(
     source: &Terminus,
 ) -> Result<Subscribed, Refusal> {
     let (group, is_volatile) = named(owner, link)?;
-    may_consume(amqp, owner, &group).await?;
+    owner.require(amqp, Action::Subscribe, Resource::Group(&group)).await?;
     let consumers = Arc::clone(&amqp.consumers);
     let others = {
         let mut all = consumers.lock();
@@ -122,43 +123,27 @@ pub(super) async fn subscribe(
     let (group, note) = (&subscribed.group, note(owner, link, source));
     match stored_note(amqp, group).await? {
         Some(stored) if stored == note => return Ok(subscribed),
-        Some(stored) if topic_in(&stored).is_none() => {
-            amqp.admin.update_group(GroupSpec::new(&**group).note(note)).await?;
-            return Ok(subscribed);
-        }
+        Some(stored) if topic_in(&stored).is_none() => {}
         Some(_) if others > 0 || stays_in_use_elsewhere(amqp, group).await? => {
             let text = "the subscription has consumers, with another topic or selector";
             return Err(Refusal::new(Condition::NotAllowed, text));
         }
-        Some(_) => amqp.admin.delete_group(group).await?,
+        Some(_) => {
+            let user = &*owner.identity.user;
+            tracing::info!(group, user, "a changed subscription discards its backlog");
+            end(amqp, group).await?;
+        }
         None => {}
     }
-    amqp.admin.create_group(GroupSpec::new(&**group).note(note)).await?;
+    // The user creates it, so that brokers apply its limit on groups. It needs no right to alter it.
+    owner.identity.agent.admin.create_group(GroupSpec::new(&**group)).await?;
+    amqp.admin.update_group(GroupSpec::new(&**group).note(note)).await?;
     Ok(subscribed)
 }
 
 async fn stored_note(amqp: &Amqp, group: &str) -> Result<Option<String>, Refusal> {
     let mut found = amqp.admin.group_settings(group).await?;
     Ok(found.remove(group).map(|settings| settings.note))
-}
-
-/// Brokers check the consumer, and the gateway itself creates and deletes groups.
-async fn may_consume(amqp: &Amqp, owner: &Owner, group: &str) -> Result<(), Refusal> {
-    let identity = &owner.identity;
-    if identity.user.is_empty() {
-        return Ok(());
-    }
-    let users = amqp.admin.users(&identity.user).await?;
-    let user = users.iter().find(|user| *user.name == *identity.user);
-    if user.is_some_and(|user| user.may_consume(group, identity.address)) {
-        return Ok(());
-    }
-    let name = &identity.user;
-    let text = format!(
-        "user {name} may not consume as group {group}: \
-         `ringmq acl create {name} --allow subscribe --group '{group}'`"
-    );
-    Err(Refusal::new(Condition::Unauthorized, text))
 }
 
 /// Finds a subscription that a client wants to end. Returns its group, and its source.
@@ -168,7 +153,7 @@ pub(super) async fn find(
     link: &str,
 ) -> Result<(String, Option<Box<fe2o3_amqp_types::messaging::Source>>), Refusal> {
     let (group, _) = named(owner, link)?;
-    may_consume(amqp, owner, &group).await?;
+    owner.require(amqp, Action::Subscribe, Resource::Group(&group)).await?;
     if amqp.consumers.count(&group) > 0 || stays_in_use_elsewhere(amqp, &group).await? {
         let text = "the subscription has a consumer: close it first";
         return Err(Refusal::new(Condition::NotAllowed, text));
@@ -214,12 +199,23 @@ async fn is_in_use_elsewhere(amqp: &Amqp, group: &str) -> Result<bool, Refusal> 
     Ok(clients.iter().any(is_elsewhere))
 }
 
-/// Ends a subscription.
+/// Ends a subscription. An operator's restrictions outlive it, in an empty group.
 pub(super) async fn end(amqp: &Amqp, group: &str) -> Result<(), Refusal> {
+    let settings = amqp.admin.group_settings(group).await?.remove(group);
     match amqp.admin.delete_group(group).await {
         // Another consumer ended it.
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        ended => Ok(ended?),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        ended => ended?,
+    }
+    let restricts = |it: &GroupSettings| !it.consume_enabled || it.max_consume_rate > Some(0);
+    let Some(settings) = settings.filter(restricts) else { return Ok(()) };
+    let spec = GroupSpec::new(group).settings(settings).note("");
+    match amqp.admin.create_group(spec.clone()).await {
+        // A consumer has subscribed meanwhile.
+        Err(error) if error.kind() == ErrorKind::Exists => {
+            Ok(amqp.admin.update_group(spec).await?)
+        }
+        created => Ok(created?),
     }
 }
 

@@ -9,6 +9,7 @@
 //!   gateway decides before this one.
 
 use super::Amqp;
+use super::charges::Charge;
 use super::decisions::Decision;
 use super::outgoing::{Done, Ending, Receipt};
 use super::refusal::{Condition, Refusal};
@@ -216,8 +217,12 @@ pub(super) async fn store(
     amqp: Arc<Amqp>,
     agent: Arc<Agent>,
     id: Bytes,
-    message: Message,
+    mut message: Message,
+    charge: Option<Charge>,
 ) -> Result<Transaction, Refusal> {
+    if let Some(charge) = charge {
+        message = Box::pin(charge.apply(&amqp, message)).await?;
+    }
     let after = amqp.config.amqp_transaction_timeout + SLACK;
     let message = delayed_half(message).property(ID, name(&id)).check_after(after);
     Ok(producer(&amqp, &agent).await?.begin(message).await?)
