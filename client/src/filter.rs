@@ -11,9 +11,18 @@ use ringmq_schema::record;
 use std::fmt;
 
 /// Selects messages of a topic.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Eq, Default)]
 pub struct Filter {
     wanted: Wanted,
+    /// Properties that were written as conditions by themselves, and may be calls without parentheses.
+    pub(crate) bare_names: Box<[String]>,
+}
+
+/// The spelling does not count.
+impl PartialEq for Filter {
+    fn eq(&self, other: &Filter) -> bool {
+        self.wanted == other.wanted
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +58,7 @@ impl Filter {
         let mut tags: Vec<String> = tags.map(str::to_owned).collect();
         tags.sort_unstable();
         tags.dedup();
-        Filter { wanted: Wanted::Tags(tags) }
+        Filter { wanted: Wanted::Tags(tags), ..Filter::default() }
     }
 
     /// Messages with exactly this tag. Unlike [`Filter::tags`], it also takes tags such as
@@ -78,11 +87,15 @@ impl Filter {
     /// [`Admin::deploy_function`](crate::Admin::deploy_function).
     pub fn sql(expression: impl AsRef<str>) -> Filter {
         let text = expression.as_ref();
-        let wanted = match Expression::parse(text) {
-            Ok(expression) => Wanted::Sql(expression.to_string()),
-            Err(error) => Wanted::Bad(text.to_owned(), error),
-        };
-        Filter { wanted }
+        match Expression::parse(text) {
+            Ok(parsed) => Filter {
+                wanted: Wanted::Sql(parsed.to_string()),
+                bare_names: parsed.bare_names().into(),
+            },
+            Err(error) => {
+                Filter { wanted: Wanted::Bad(text.to_owned(), error), ..Filter::default() }
+            }
+        }
     }
 
     /// The canonical text of the filter. All members of a group must have the same. Different

@@ -5,7 +5,7 @@
 //!   the limits of messages, goes to the consumer, which sets it aside;
 //! - everything that a filter examines costs work, and a fetch has a limited amount of it (promise:
 //!   isolation);
-//! - a fault of a function delivers the record, whatever the rest of the expression says;
+//! - a fault of a function satisfies its own term, with or without `NOT`, and no other;
 //! - no memory is allocated for a record, unless an expression names its keys or calls a function.
 
 use crate::calls::runner::Runner;
@@ -174,7 +174,7 @@ impl Sql {
         let is_true = evaluate(&self.expression, &message) == Some(true);
         let work = message.work.get();
         Judged {
-            is_wanted: is_true || work > EVALUATION_WORK_MAX || message.has_fault.get(),
+            is_wanted: is_true || work > EVALUATION_WORK_MAX,
             work: MESSAGE_WORK
                 + (bytes.len() / BYTES_PER_WORK) as u32
                 + work
@@ -235,8 +235,7 @@ impl Properties for Seen<'_> {
 
     #[inline(never)]
     fn call(&self, index: usize) -> Option<bool> {
-        // After a fault, the record is delivered in any case.
-        let Some(bound) = self.sql.bound.as_ref().filter(|_| !self.has_fault.get()) else {
+        let Some(bound) = &self.sql.bound else {
             self.has_fault.set(true);
             return None;
         };
@@ -247,6 +246,10 @@ impl Properties for Seen<'_> {
         self.call_work.set(self.call_work.get() + work);
         self.has_fault.set(result.is_err());
         result.unwrap_or(None)
+    }
+
+    fn has_call_failed(&self) -> bool {
+        self.has_fault.get()
     }
 
     fn compared(&self, characters: usize) {

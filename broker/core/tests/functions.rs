@@ -83,15 +83,18 @@ fn calls(desk: &Desk) -> u64 {
 
 /// promise: at-least-once
 #[test]
-fn a_fault_delivers_the_message_whatever_surrounds_the_call() {
+fn a_fault_satisfies_its_call_and_no_other_term() {
     let (mut desk, topic) = open(|_| {});
     produce(&mut desk, topic, &FAULTS, 0);
     produce(&mut desk, topic, b"b", FLAG_COMPRESSION_LZ4);
-    for sql in ["f('a')", "NOT f('a')", "f('a') AND f('b') AND missing = 1"] {
+    for sql in ["f('a')", "NOT f('a')", "f('a') AND f('b') AND missing IS NULL"] {
         assert_eq!(fetched(&mut desk, (topic, 0), sql), [0, 1], "the loop ends the fetch");
         assert_eq!(fetched(&mut desk, (topic, 2), sql), [2, 3, 0]);
     }
-    assert_eq!(desk.shard.function_usage()[0].faults, [3, 3, 3, 3, 3, 0]);
+    assert_eq!(desk.shard.function_usage()[0].faults, [4, 4, 4, 4, 4, 0]);
+    for sql in ["missing = 1 AND f('a')", "NOT (f('a') OR missing IS NULL)"] {
+        assert!(fetched(&mut desk, (topic, 2), sql).is_empty(), "{sql}");
+    }
 }
 
 /// promise: isolation

@@ -325,7 +325,7 @@ pub const METRICS: &[Metric] = &[
     Metric {
         name: "ringmq_function_faults_total",
         kind: Kind::Counter,
-        help: "Calls that failed, by `kind`. Their messages were delivered.",
+        help: "Calls that failed, by `kind`. They counted as matches.",
         source: Source::FunctionFaults,
     },
     counter(

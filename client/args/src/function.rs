@@ -25,7 +25,14 @@ pub enum FunctionVerb {
     #[command(
         after_help = "Before it replaces a function, it compares both versions on the newest messages of --topic, or\nof the topics whose connected consumers call it."
     )]
-    Deploy(FunctionSource),
+    Deploy {
+        /// The function.
+        #[command(flatten)]
+        source: FunctionSource,
+        /// In scripts, require --yes if the result changes for a message of --topic
+        #[arg(long, requires = "topic")]
+        strict: bool,
+    },
     /// List functions with their calls and faults
     Ls,
     /// Show a function: its version, callers, counters and last fault

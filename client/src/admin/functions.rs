@@ -39,7 +39,7 @@ pub struct Function {
     pub calls: u64,
     /// Calls that returned TRUE.
     pub matches: u64,
-    /// Calls that failed. Their messages were delivered.
+    /// Calls that failed. They counted as matches.
     pub faults: u64,
     /// Fuel that the calls used.
     pub fuel: u64,
@@ -88,7 +88,7 @@ impl Admin {
     /// consumer calls the function. Such consumers wait until it is deployed again, and skip nothing.
     pub async fn delete_function(&self, name: &str, force: bool) -> Result<()> {
         let operation = "delete function";
-        if let Some(text) = self.unknown_function(vec![name.to_owned()]).await {
+        if let Some(text) = self.function_mistake(vec![name.to_owned()], Vec::new()).await {
             return Err(Error::new(ErrorKind::NotFound, operation, text).on(name));
         }
         let mut callers = BTreeSet::new();
@@ -124,23 +124,31 @@ impl Admin {
         Err(Error::new(ErrorKind::NotFound, "get function", "there is no such function").on(name))
     }
 
-    /// Like [`Filter::check`], and also fails if the filter calls a function that no broker has.
+    /// Like [`Filter::check`], and also fails if the filter calls a function that no broker has, or
+    /// has the name of a function without parentheses as a condition.
     /// Consumers do this when they start. While a broker does not respond, every name passes.
     pub async fn check_filter(&self, filter: &Filter) -> Result<()> {
         filter.check()?;
-        self.check_functions(filter.functions()).await
+        self.check_functions(vec![filter]).await
     }
 
-    /// Fails if it is certain that one of these functions does not exist.
-    pub(crate) async fn check_functions(&self, names: Vec<String>) -> Result<()> {
-        let unknown = self.unknown_function(names).await;
-        unknown.map_or(Ok(()), |text| Err(Error::new(ErrorKind::BadFilter, "subscribe", text)))
+    /// Fails if it is certain that a filter calls a missing function, or names one without calling it.
+    pub(crate) async fn check_functions(&self, filters: Vec<&Filter>) -> Result<()> {
+        let called = filters.iter().flat_map(|it| it.functions()).collect();
+        let bare = filters.iter().flat_map(|it| it.bare_names.to_vec()).collect();
+        let mistake = self.function_mistake(called, bare).await;
+        mistake.map_or(Ok(()), |text| Err(Error::new(ErrorKind::BadFilter, "subscribe", text)))
     }
 
-    /// Says which of these functions no master has. `None` also if that cannot be found out.
-    fn unknown_function(&self, mut names: Vec<String>) -> BoxFuture<'_, Option<String>> {
+    /// Says which of `names` no master has as a function, or which of `bare` one has. `None` also if that
+    /// cannot be found out.
+    fn function_mistake(
+        &self,
+        mut names: Vec<String>,
+        bare: Vec<String>,
+    ) -> BoxFuture<'_, Option<String>> {
         Box::pin(async move {
-            names.first()?;
+            names.first().or(bare.first())?;
             let masters = self.masters(LIST).await.ok()?;
             let mut asking = FuturesUnordered::new();
             for master in &masters {
@@ -152,6 +160,11 @@ impl Admin {
                 let table = answer.read::<wire::ListFunctionsAnswer<'_>>(LIST).ok()?;
                 known
                     .extend(table.functions().into_iter().flatten().map(|it| it.name().to_owned()));
+                if let Some(name) = bare.iter().find(|name| known.contains(*name)) {
+                    return Some(format!(
+                        "{name} is a function: write `{name}()` to call it, or `{name} = TRUE` for the property"
+                    ));
+                }
                 names.retain(|name| !known.contains(name));
                 // The other brokers are not waited for.
                 names.first()?;

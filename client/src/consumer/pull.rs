@@ -72,12 +72,11 @@ impl Drop for PullConsumer {
 }
 
 impl PullConsumerBuilder {
-    /// The functions that its filters call.
-    fn functions(&self) -> Vec<String> {
+    fn filters(&self) -> Vec<&Filter> {
         let subscribed = self.subscriptions.iter().map(|(_, filter)| filter);
         let of_queues = self.assigned.iter().map(|(_, filter)| filter);
         let of_topics = self.assigned_topics.iter().map(|(_, filter)| &**filter);
-        subscribed.chain(of_queues).chain(of_topics).flat_map(Filter::functions).collect()
+        subscribed.chain(of_queues).chain(of_topics).collect()
     }
 
     pub(crate) fn new(client: Client, group: String) -> PullConsumerBuilder {
@@ -224,7 +223,7 @@ impl PullConsumerBuilder {
             }
             let subscriptions =
                 if by_hand { Vec::new() } else { check(&self.group, &self.subscriptions)? };
-            self.client.admin().check_functions(self.functions()).await?;
+            self.client.admin().check_functions(self.filters()).await?;
             let settings = ReaderSettings {
                 group: self.group,
                 subscriptions,

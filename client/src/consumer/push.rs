@@ -272,8 +272,8 @@ impl PushConsumerBuilder {
         E: Display + Send + 'static,
     {
         let mut subscriptions = check(&self.group, &self.subscriptions)?;
-        let called = self.subscriptions.iter().flat_map(|(_, filter)| filter.functions()).collect();
-        self.client.admin().check_functions(called).await?;
+        let filters = self.subscriptions.iter().map(|(_, filter)| filter).collect();
+        self.client.admin().check_functions(filters).await?;
         let local = self.local_offsets().await?;
         let retry_topic: Arc<str> = names::retry_topic(&self.group).into();
         if local.is_none()

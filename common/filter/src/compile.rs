@@ -34,6 +34,7 @@ pub struct Expression {
     pub(crate) calculations: Vec<Calculated>,
     tags: Option<Vec<Box<str>>>,
     calls: Vec<Call>,
+    bare_names: Vec<String>,
 }
 
 /// One step. The numbers are indexes of the lists, or of steps.
@@ -74,7 +75,7 @@ pub(crate) enum Calculated {
 impl Expression {
     /// Checks an expression and prepares it for evaluation.
     pub fn parse(text: &str) -> Result<Expression, Error> {
-        let node = crate::parse::parse(text)?;
+        let (node, bare_names) = crate::parse::parse(text)?;
         let canonical = node.to_string();
         if canonical.len() > EXPRESSION_BYTES_MAX {
             let kind = ErrorKind::TooLongWritten { bytes: canonical.len() };
@@ -91,6 +92,7 @@ impl Expression {
             calculations: Vec::new(),
             tags,
             calls: Vec::new(),
+            bare_names,
         };
         made.node(&node, 0);
         let searched = made.patterns.iter().map(Like::searched).sum();
@@ -109,6 +111,12 @@ impl Expression {
     /// Returns the names of the properties in the expression, each once.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.names.iter().map(AsRef::as_ref)
+    }
+
+    /// Returns the properties that the parsed text has as conditions by themselves. The canonical text
+    /// compares them with TRUE.
+    pub fn bare_names(&self) -> &[String] {
+        &self.bare_names
     }
 
     /// Returns the function calls, in the order of the text.

@@ -12,8 +12,8 @@ use std::slice::from_ref;
 
 /// Whether `wide` selects every message that `narrow` selects. An invalid expression gives `false`.
 pub fn covers(wide: &str, narrow: &str) -> bool {
-    let Ok(wide) = parse(wide) else { return false };
-    let Ok(narrow) = parse(narrow) else { return false };
+    let Ok((wide, _)) = parse(wide) else { return false };
+    let Ok((narrow, _)) = parse(narrow) else { return false };
     let wide = alternatives(wide);
     alternatives(narrow).iter().all(|narrow| {
         let is_implied = |wide: &Node| conditions(narrow).iter().any(|it| implies(it, wide));

@@ -100,7 +100,8 @@ impl<'a, P: Properties + ?Sized> Run<'a, P> {
                 Some(is != negated)
             }
             Step::Call { call, negated } => {
-                self.properties.call(call.into()).map(|is| is != negated)
+                let result = self.properties.call(call.into()).map(|is| is != negated);
+                if self.properties.has_call_failed() { Some(true) } else { result }
             }
             Step::IsNull { name, negated } => Some(self.property(name).is_none() != negated),
             Step::JumpIfFalse(_) | Step::JumpIfTrue(_) | Step::Save | Step::And | Step::Or => {

@@ -156,6 +156,11 @@ pub trait Properties {
         let _ = index;
         None
     }
+
+    /// Whether the last call failed. Its term is then TRUE, with or without `NOT`.
+    fn has_call_failed(&self) -> bool {
+        false
+    }
 }
 
 /// Pairs of name and value, for tests and small tools.

@@ -18,14 +18,15 @@ type Parsed<T> = Result<T, Error>;
 /// Like ESCAPE, this is a keyword only where no name can stand.
 const LIKE: &str = "LIKE";
 
-/// Parses an expression.
-pub(crate) fn parse(text: &str) -> Parsed<Node> {
+/// Parses an expression. Also returns the properties that are conditions by themselves.
+pub(crate) fn parse(text: &str) -> Parsed<(Node, Vec<String>)> {
     if text.len() > EXPRESSION_BYTES_MAX {
         let kind = ErrorKind::TooLong { bytes: text.len() };
         return Err(Error::new(kind, EXPRESSION_BYTES_MAX, text));
     }
     let token = Token { word: Word::End, at: 0 };
-    let mut parser = Parser { text, token, end: 0, depth: 0, terms: 0, calls: 0 };
+    let mut parser =
+        Parser { text, token, end: 0, depth: 0, terms: 0, calls: 0, bare_names: Vec::new() };
     parser.advance()?;
     if parser.token.word == Word::End {
         return Err(parser.wrong(ErrorKind::Empty, 0));
@@ -38,7 +39,7 @@ pub(crate) fn parse(text: &str) -> Parsed<Node> {
         };
         return Err(parser.unexpected(expected));
     }
-    parser.condition(read)
+    Ok((parser.condition(read)?, parser.bare_names))
 }
 
 /// A part of an expression, and where it begins.
@@ -62,6 +63,7 @@ struct Parser<'a> {
     depth: usize,
     terms: usize,
     calls: usize,
+    bare_names: Vec<String>,
 }
 
 impl<'a> Parser<'a> {
@@ -410,7 +412,9 @@ impl<'a> Parser<'a> {
         let node = match read.what {
             What::Condition(node) => return Ok(node),
             What::Value(Value::Truth(value)) => Node::Constant(value),
-            What::Value(left @ Value::Name(_)) => {
+            What::Value(Value::Name(name)) => {
+                self.bare_names.push(name.clone());
+                let left = Value::Name(name);
                 let (by, right) = (Comparison::Equal, Value::Truth(true));
                 Node::Test(Test::Compare { left, by, right })
             }

@@ -385,6 +385,7 @@ fn the_commands_test_compare_and_refuse_modules() {
         (format!("deploy f {}", file("huge.wasm", &module(false, 800_000))), "max_function_bytes"),
         (format!("deploy Big {plain}"), "a function name"),
         ("test f --topic orders".to_owned(), "the deployed module is tested"),
+        (format!("deploy f {inverse} --topic orders --arg a --strict"), "with --yes"),
         ("rm other --yes".to_owned(), "no function other"),
     ] {
         let ran = ringmq(&at, &format!("function {command}"));
@@ -396,6 +397,11 @@ fn the_commands_test_compare_and_refuse_modules() {
     let counts = ["messages", "old_matches", "new_matches", "new_faults"].map(|key| &compared[key]);
     assert_eq!(counts, [6, 3, 1, 1]);
     assert_eq!(ringmq(&at, "topic consume orders --sql f('a')").out.len(), "b\n!\n".len());
+    let bare = ringmq(&at, "topic consume orders --group bare --sql f");
+    assert!(bare.code != Some(0) && bare.err.contains("write `f()`"), "{bare:?}");
+    for property in ["f=TRUE", "other"] {
+        assert_eq!(ringmq(&at, &format!("topic consume orders --sql {property}")).code, Some(0));
+    }
     let described = ringmq(&at, "function describe f").out;
     assert!(described.contains("unreachable), on orders broker-a/"), "{described}");
     assert_eq!(json(&at, "function rm f --yes --force")["deleted"]["name"], "f");

@@ -33,7 +33,11 @@ struct Comparison {
     new_faults: u64,
 }
 
-pub(super) async fn run(source: &FunctionSource, global: &Global) -> Result<(), Failure> {
+pub(super) async fn run(
+    source: &FunctionSource,
+    is_strict: bool,
+    global: &Global,
+) -> Result<(), Failure> {
     let (name, wasm) = (&source.name, build::module(&build::locate(source)?)?);
     let admin = admin(global).await?;
     let comparisons = match compare(&admin, source, &wasm).await {
@@ -59,7 +63,14 @@ pub(super) async fn run(source: &FunctionSource, global: &Global) -> Result<(), 
     let changed: u64 = comparisons.iter().map(|it| it.changed).sum();
     if changed > 0 {
         let effect = format!("changes the result for {}", count(changed, "recent message"));
-        confirm::at_terminal(&effect, global.yes)?;
+        if is_strict {
+            confirm::destructive(&effect, global.yes)?;
+        } else {
+            confirm::at_terminal(&effect, global.yes)?;
+            if !global.yes {
+                note(&format!("this {effect}; with --strict, a script needs --yes for that"));
+            }
+        }
     }
     let away = Away::anywhere(&admin).await?;
     admin.deploy_function(name, &wasm).await?;

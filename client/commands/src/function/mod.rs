@@ -14,7 +14,7 @@ pub(super) async fn run(verb: &FunctionVerb, global: &Global) -> Result<(), Fail
     match verb {
         FunctionVerb::New { name, language } => template::create(name, *language, global),
         FunctionVerb::Test(args) => test::run(args, global).await,
-        FunctionVerb::Deploy(args) => deploy::run(args, global).await,
+        FunctionVerb::Deploy { source, strict } => deploy::run(source, *strict, global).await,
         FunctionVerb::Ls => list::all(global).await,
         FunctionVerb::Describe { name } => list::describe(name, global).await,
         FunctionVerb::Rm { name, force } => deploy::remove(name, *force, global).await,

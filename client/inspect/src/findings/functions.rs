@@ -16,7 +16,7 @@ pub(super) fn check(cluster: &Snapshot, found: &mut Vec<Finding>) {
             let urgency = if fault.ago < FUNCTION_FAULT_NEW { Warning } else { Note };
             let (faults, ago) = (count(function.faults, "fault"), age(fault.ago));
             let text = format!(
-                "this function had {faults}, and those messages were delivered. The last, {ago} ago: {}",
+                "this function had {faults}, which counted as matches. The last, {ago} ago: {}",
                 describe(fault)
             );
             let advice = format!(

@@ -147,9 +147,8 @@ impl SimpleConsumerBuilder {
     fn start(self) -> BoxFuture<'static, Result<SimpleConsumer>> {
         Box::pin(async move {
             let subscriptions = check(&self.group, &self.subscriptions)?;
-            let called =
-                self.subscriptions.iter().flat_map(|(_, filter)| filter.functions()).collect();
-            self.client.admin().check_functions(called).await?;
+            let filters = self.subscriptions.iter().map(|(_, filter)| filter).collect();
+            self.client.admin().check_functions(filters).await?;
             check_time("subscribe", self.invisible, INVISIBLE_MS_LEAST)?;
             let SimpleConsumerBuilder { client, group, from, invisible, on_missed, .. } = self;
             let (keep_unwanted, binds_by) = (self.keep_unwanted, self.binds_by);
