@@ -384,6 +384,13 @@ impl Amqp {
         Ok(handle)
     }
 
+    /// A queue browser without credit.
+    pub fn browser(&mut self, address: &str, filters: Value) -> u32 {
+        let source =
+            list(0x28, &[text(address), Null, Null, Null, Null, Null, symbol("copy"), filters]);
+        self.attach(true, source, list(0x29, &[])).expect("the queue exists")
+    }
+
     /// A consumer of the shared durable subscription `link-HANDLE`, without credit.
     pub fn subscribe(&mut self, topic: &str, selector: &str) -> Result<u32, Value> {
         let selector = Of(0x468c_0000_0004, Box::new(text(selector)));

@@ -17,11 +17,11 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-fn connect(site: &Site, client: &str) -> Amqp {
+pub(super) fn connect(site: &Site, client: &str) -> Amqp {
     Amqp::connect(site.gateway().value("amqp").parse().unwrap(), client)
 }
 
-fn is(state: &Value, kind: u64) -> bool {
+pub(super) fn is(state: &Value, kind: u64) -> bool {
     matches!(state, Value::Of(found, _) if *found == kind)
 }
 
@@ -283,12 +283,17 @@ fn a_selector_counts_under_any_key_and_an_unknown_filter_is_refused() {
     site.end();
 }
 
-fn selector(selector: Value) -> Value {
+pub(super) fn selector(selector: Value) -> Value {
     Value::Map(vec![symbol("selector"), Value::Of(0x468c_0000_0004, Box::new(selector))])
 }
 
 /// Sends a durable message with these fields of the properties section, by their numbers.
-fn send_fields(client: &mut Amqp, link: u32, body: &str, fields: &[(usize, Value)]) -> Value {
+pub(super) fn send_fields(
+    client: &mut Amqp,
+    link: u32,
+    body: &str,
+    fields: &[(usize, Value)],
+) -> Value {
     let mut all = vec![Value::Null; 6];
     fields.iter().for_each(|(at, value)| all[*at] = value.clone());
     let sections = [list(0x70, &[Value::Bool(true)]), list(0x73, &all)];
@@ -297,7 +302,7 @@ fn send_fields(client: &mut Amqp, link: u32, body: &str, fields: &[(usize, Value
 
 const MESSAGE_ID: usize = 0;
 const USER_ID: usize = 1;
-const TO: usize = 2;
+pub(super) const TO: usize = 2;
 const SUBJECT: usize = 3;
 const CORRELATION_ID: usize = 5;
 
@@ -313,7 +318,7 @@ fn selected(client: &mut Amqp, queue: &str, expression: &str) -> String {
 }
 
 #[track_caller]
-fn says(error: &Value, part: &str) {
+pub(super) fn says(error: &Value, part: &str) {
     assert!(matches!(error, Value::Text(text) if text.contains(part)), "{error:?}");
 }
 
@@ -457,7 +462,7 @@ fn a_password_that_cannot_be_checked_is_not_called_wrong() {
 }
 
 /// Everything in a queue at the moment.
-fn all(site: &Site, queue: &str) -> Vec<Value> {
+pub(super) fn all(site: &Site, queue: &str) -> Vec<Value> {
     let mut client = connect(site, "reader");
     let consumer = client.consumer(queue, 0);
     client.flow(consumer, 0, 1_000, true);

@@ -1,7 +1,9 @@
 //! RocketMQ, MQTT and AMQP at the gateway, with clients of our own.
 
 mod amqp;
+mod amqp_queues;
 mod amqp_subscriptions;
+mod amqp_teams;
 mod compacted_topics;
 mod faults;
 mod fixed_topics;

@@ -60,6 +60,8 @@ public class Interop {
         ALL.put("bad-selectors", Selectors::bad);
         ALL.put("commit", Transactions::commit);
         ALL.put("rollback", Transactions::rollback);
+        ALL.put("rollback-order", Transactions::rollbackOrder);
+        ALL.put("delayed-commit", Transactions::delayed);
         ALL.put("transfer", Transactions::transfer);
         ALL.put("abandoned", Transactions::abandoned);
         ALL.put("many-in-one", Transactions::manyInOne);

@@ -41,13 +41,45 @@ final class Transactions {
         return "2 commits with 5 receipts and 15 sends each";
     }
 
+    /** Prefetched messages do not overtake one that is rolled back. */
+    static String rollbackOrder(Rig rig) throws Exception {
+        Session session = rig.connect().createSession(Session.SESSION_TRANSACTED);
+        Queue queue = session.createQueue(rig.name);
+        List<String> sent = Rig.texts("", 100);
+        Rig.send(session, queue, sent);
+        session.commit();
+        MessageConsumer consumer = session.createConsumer(queue);
+        for (int from = 0; from < 100; from += 25) {
+            Rig.take(consumer, 1);
+            session.rollback();
+            Rig.same("messages after a rollback", sent.subList(from, from + 25), Rig.take(consumer, 25));
+            session.commit();
+        }
+        return "100 sent, 4 rollbacks";
+    }
+
+    /** A delivery delay applies in a transaction. */
+    static String delayed(Rig rig) throws Exception {
+        Session session = rig.connect().createSession(Session.SESSION_TRANSACTED);
+        Queue queue = session.createQueue(rig.name);
+        MessageProducer producer = session.createProducer(queue);
+        producer.setDeliveryDelay(1_000);
+        Message sent = session.createTextMessage("later");
+        producer.send(sent);
+        session.commit();
+        Message received = Rig.next(session.createConsumer(queue));
+        Rig.same("JMSDeliveryTime", sent.getJMSDeliveryTime(), received.getJMSDeliveryTime());
+        Rig.same("whether it is early", false, System.currentTimeMillis() < sent.getJMSDeliveryTime());
+        session.commit();
+        return "1 delayed";
+    }
+
     /** What was sent is gone, and what was received is redelivered. */
     static String rollback(Rig rig) throws Exception {
         Session session = rig.connect().createSession(Session.SESSION_TRANSACTED);
         Session other = rig.session();
         Queue in = other.createQueue(rig.name + "-in");
         Queue out = other.createQueue(rig.name + "-out");
-        // Others would be fetched ahead, and may come before those that are redelivered.
         List<String> sent = Rig.texts("", 10);
         Rig.send(other, in, sent);
         MessageConsumer consumer = session.createConsumer(in);
