@@ -81,8 +81,7 @@ pub(crate) async fn admit(
     let opening = Sessions::open(mqtt, identity, mailbox, &connect);
     let (opened, ()) = tokio::join!(opening, presence.claim(mqtt, connect.is_clean));
     let mut opened = opened?;
-    let version = if connect.is_told { "5" } else { "3.1.1" };
-    let listed = mqtt.listing.add(client, identity, ("mqtt", version));
+    let listed = mqtt.listing.add(client, identity, ("mqtt", connect.version));
     let (identity, mailbox, presence) =
         (identity.clone(), Arc::clone(mailbox), Arc::clone(presence));
     let welcome = Welcome { assigned, is_present: opened.is_present, expiry: opened.expiry };

@@ -1,11 +1,11 @@
-//! MQTT 3.1.1 and 5. Devices publish and subscribe, and meet services on the same topics.
+//! MQTT 3.1, 3.1.1 and 5. Devices publish and subscribe, and meet services on the same topics.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
 //! | | |
 //! |---|---|
 //! | `service.rs` | what the gateway's server calls |
-//! | `wire.rs`, `packet.rs` | bytes, and the packets in them |
+//! | `framing.rs`, `wire.rs`, `packet.rs` | bytes, and the packets in them |
 //! | `session.rs` | one client as a state machine, without I/O |
 //! | `connection.rs`, `websocket.rs` | its sockets, and what it asks of the cluster |
 //! | `names.rs`, `rules.rs` | names of topics and filters, and which RingMQ topic they belong to |
@@ -33,6 +33,7 @@ mod admission;
 mod client_ids;
 mod connection;
 mod conversation;
+mod framing;
 pub mod fuzzing;
 mod index;
 mod keeper;

@@ -72,8 +72,7 @@ pub(crate) fn check(properties: &Properties) -> Result<(), Refusal> {
     let Properties { content_type, response_topic, user, .. } = properties;
     let refused = |text: String| Err(Refusal::new(Reason::BadFormat, text));
     if user.len() > PROPERTIES_MAX {
-        let count = user.len();
-        return refused(format!("{count} user properties; at most {PROPERTIES_MAX} are allowed"));
+        return refused(format!("at most {PROPERTIES_MAX} user properties are allowed"));
     }
     let pairs = user.iter().flat_map(|(key, value)| [key, value]);
     if !pairs.chain(content_type).chain(response_topic).all(|text| is_text(text)) {

@@ -68,6 +68,11 @@ pub(crate) fn is_reserved(name: &str) -> bool {
     name.starts_with('$')
 }
 
+/// Whether a name or a filter is one of the reserved ones in which bridges say if they are connected.
+pub(crate) fn is_bridge_state(name: &str) -> bool {
+    name.starts_with("$SYS/broker/connection/")
+}
+
 /// Whether a filter matches a name.
 pub(crate) fn matches(filter: &str, name: &str) -> bool {
     if is_reserved(name) && filter.starts_with(['+', '#']) {

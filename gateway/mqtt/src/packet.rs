@@ -22,6 +22,7 @@ pub(crate) enum Reason {
     TakenOver = 0x8e,
     BadFilter = 0x8f,
     BadName = 0x90,
+    TooLarge = 0x95,
     QuotaExceeded = 0x97,
     BadFormat = 0x99,
 }
@@ -115,6 +116,8 @@ pub(crate) struct Connect {
     pub(crate) expiry: u32,
     /// It can be told what became of its wishes.
     pub(crate) is_told: bool,
+    /// Its version of MQTT, as operators see it.
+    pub(crate) version: &'static str,
     /// Messages that it takes before it acknowledges the first, if it says so.
     pub(crate) receive_max: Option<u16>,
     pub(crate) user: Option<String>,

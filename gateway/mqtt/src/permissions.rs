@@ -93,8 +93,10 @@ pub(crate) async fn check_filter(
     client: (&Identity, &str),
     filter: &str,
 ) -> Result<(), Refusal> {
-    if names::is_reserved(shared::plain(filter)) {
-        let text = format!("{filter} would get nothing: there are no topics that begin with $");
+    let plain = shared::plain(filter);
+    if names::is_reserved(plain) && !names::is_bridge_state(plain) {
+        let text =
+            format!("{filter} would get nothing: of $ topics, only $SYS/broker/connection/# exist");
         return Err(Refusal::new(Reason::NotAuthorized, text));
     }
     check(mqtt, client, |device| may_subscribe(mqtt, device, filter)).await

@@ -75,9 +75,15 @@ impl Rules {
         Ok(Rules(rules))
     }
 
+    /// The states of bridges belong to the pattern `#`, although it matches no reserved name.
+    fn for_bridge_state(&self, name: &str) -> Option<&Rule> {
+        self.0.last().filter(|rule| rule.pattern == "#" && names::is_bridge_state(name))
+    }
+
     /// Where messages with this name are stored. `None`: no rule allows the name.
     pub(crate) fn place<'a>(&'a self, name: &'a str) -> Option<Place<'a>> {
-        let rule = self.0.iter().find(|rule| names::matches(&rule.pattern, name))?;
+        let rule = self.0.iter().find(|rule| names::matches(&rule.pattern, name));
+        let rule = rule.or_else(|| self.for_bridge_state(name))?;
         let rest = match &*rule.beginning {
             "" if !rule.pattern.starts_with('/') => Some(name),
             beginning => name.get(beginning.len() + 1..),
@@ -111,6 +117,9 @@ impl Rules {
 
     /// The topics with messages whose names a filter may match.
     pub(crate) fn topics(&self, filter: &str) -> Vec<Arc<str>> {
+        if let Some(rule) = self.for_bridge_state(filter) {
+            return vec![Arc::clone(&rule.topic)];
+        }
         let mut topics = Vec::new();
         for rule in self.0.iter().filter(|rule| names::overlap(&rule.pattern, filter)) {
             topics.push(Arc::clone(&rule.topic));

@@ -307,7 +307,7 @@ impl Session {
     fn check_name(&self, name: &str) -> Result<(), Refusal> {
         let bad = |text| Refusal::new(Reason::BadName, text);
         self.limits.names.check_name(name).map_err(bad)?;
-        if names::is_reserved(name) {
+        if names::is_reserved(name) && !names::is_bridge_state(name) {
             let text = "topics that begin with $ belong to the server";
             return Err(Refusal::new(Reason::NotAuthorized, text));
         }

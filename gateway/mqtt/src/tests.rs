@@ -352,9 +352,30 @@ fn a_will_that_could_not_be_published_is_refused_with_its_connect() {
 }
 
 #[test]
-fn version_3_1_is_refused_with_its_own_code() {
+fn devices_with_version_3_1_and_bridges_are_served() {
+    for (connect, version, is_bridge) in [
+        (&b"\x10\x0f\0\x06MQIsdp\x03\0\0\x3c\0\x01c"[..], "3.1", false),
+        (b"\x10\x0f\0\x06MQIsdp\x83\0\0\x3c\0\x01c", "3.1", true),
+        (b"\x10\x0d\0\x04MQTT\x84\0\0\x3c\0\x01c", "3.1.1", true),
+    ] {
+        let mut session = Session::new(Limits::of(&Config::default()));
+        let asked = session.take(&mut BytesMut::from(connect));
+        assert!(matches!(&asked, Some(Asked::Admit(it)) if it.version == version), "{asked:?}");
+        let welcome = Welcome { is_present: true, ..Welcome::default() };
+        session.admitted(Ok((&welcome, Numbers::default())));
+        assert_eq!(session.output()[..], [0x20, 2, u8::from(version != "3.1"), 0]);
+        let first = if version == "3.1" { 0x8a } else { 0x82 };
+        let asked = session.take(&mut BytesMut::from(&[first, 6, 0, 1, 0, 1, b'a', 1][..]));
+        let Some(Asked::Subscribe(mut filters)) = asked else { panic!("{asked:?}") };
+        let wanted = filters.remove(0).unwrap();
+        assert_eq!([wanted.no_local, wanted.as_published], [is_bridge; 2]);
+    }
+}
+
+#[test]
+fn an_unknown_version_is_refused_with_its_own_code() {
     let mut session = Session::new(Limits::of(&Config::default()));
-    let mut bytes = BytesMut::from(&b"\x10\x0f\0\x06MQIsdp\x03\x02\0\x3c\0\x01c"[..]);
+    let mut bytes = BytesMut::from(&b"\x10\x0f\0\x06MQIsdp\x02\x02\0\x3c\0\x01c"[..]);
     assert_eq!(session.take(&mut bytes), None);
     assert_eq!(session.output()[..], [0x20, 2, 0, 1]);
     assert!(session.is_over());
@@ -439,10 +460,10 @@ fn a_client_gets_no_larger_packets_and_no_more_messages_than_it_wants() {
 }
 
 /// Pseudo-random numbers (xorshift).
-struct Random(u64);
+pub(crate) struct Random(pub(crate) u64);
 
 impl Random {
-    fn below(&mut self, end: usize) -> usize {
+    pub(crate) fn below(&mut self, end: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;

@@ -4,8 +4,9 @@
 //! - nothing is read after a packet that breaks the protocol, or after the gateway has ended the connection;
 //! - a client of version 3.1.1 that cannot be told of a refusal is disconnected.
 
+use super::framing::Framer;
 use super::packet::{Connect, Packet, Properties, Publish, Reason, Refusal, Retained, Wanted};
-use bytes::{Buf, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use mqtt_protocol_core::mqtt::common::{ArcPayload, Cursor, HashSet};
 use mqtt_protocol_core::mqtt::connection::{ConnectionOptions, Event, TimerKind};
 use mqtt_protocol_core::mqtt::packet::{
@@ -29,6 +30,8 @@ const ALIASES_MAX: u16 = 16;
 const RECEIVED: u8 = 0x50;
 /// Tells clients of other versions that theirs is not supported.
 const BAD_VERSION: [u8; 4] = [0x20, 2, 0, ConnectReturnCode::UnacceptableProtocolVersion as u8];
+/// The CONNACK of MQTT 5 for a CONNECT that is not decoded.
+const TOO_LARGE: [u8; 5] = [0x20, 3, 0, Reason::TooLarge as u8, 0];
 
 /// A message on its way to a client.
 #[derive(Debug, Clone, Copy)]
@@ -64,6 +67,7 @@ pub(crate) struct TooLarge;
 
 /// See the module.
 pub(crate) struct Wire {
+    framer: Framer,
     connection: Connection<role::Server>,
     out: BytesMut,
     is_closed: bool,
@@ -75,13 +79,14 @@ pub(crate) struct Wire {
 
 impl Wire {
     pub(crate) fn new(packet_bytes_max: usize, receive_max: u16) -> Wire {
+        let framer = Framer::new(packet_bytes_max);
         let packet_bytes_max = u32::try_from(packet_bytes_max).unwrap_or(u32::MAX);
         let options = ConnectionOptions::new().maximum_packet_size_recv(packet_bytes_max);
         // Clients of version 3.1.1 do not know the limit for messages, and version 5 is told later.
         let mut connection = Connection::with_options(Version::Undetermined, options);
         connection.set_auto_ping_response(true);
         let (out, keep_alive) = (BytesMut::new(), None);
-        Wire { connection, out, is_closed: false, explains: true, receive_max, keep_alive }
+        Wire { framer, connection, out, is_closed: false, explains: true, receive_max, keep_alive }
     }
 
     /// Bytes for the client.
@@ -106,10 +111,18 @@ impl Wire {
     /// Takes the next packet. `None`: the rest is not there yet, and is remembered as far as it is.
     pub(crate) fn take(&mut self, input: &mut BytesMut) -> Result<Option<Packet>, Refusal> {
         while !input.is_empty() && !self.is_closed {
-            let mut cursor = Cursor::new(&input[..]);
-            let events = self.connection.recv(&mut cursor);
-            let read = cursor.position() as usize;
-            input.advance(read.min(input.len()));
+            let decode = |packet: &[u8]| self.connection.recv(&mut Cursor::new(packet));
+            let events = match self.framer.next(input, decode) {
+                Ok(Some(events)) => events,
+                Ok(None) => break,
+                Err(refusal) => {
+                    if self.connection.get_protocol_version() == Version::Undetermined {
+                        self.out.extend_from_slice(&TOO_LARGE);
+                    }
+                    self.disconnect(&refusal);
+                    return Err(refusal);
+                }
+            };
             let (received, broken) = self.handle(events);
             if let Some(error) = broken {
                 let is_unknown = self.connection.get_protocol_version() == Version::Undetermined;
@@ -171,7 +184,9 @@ impl Wire {
 
     fn read(&mut self, packet: Any) -> Option<Packet> {
         Some(match packet {
-            Any::V3_1_1Connect(connect) => Packet::Connect(Box::new(connect_3(&connect))),
+            Any::V3_1_1Connect(connect) => {
+                Packet::Connect(Box::new(connect_3(&connect, self.framer.is_3_1())))
+            }
             Any::V5_0Connect(connect) => {
                 let is_off = |one: &Property| matches!(one, Property::RequestProblemInformation(p) if p.val() == 0);
                 self.explains = !connect.props().iter().any(is_off);
@@ -206,10 +221,16 @@ impl Wire {
             Any::V5_0Pubrel(ack) => Packet::Released(ack.packet_id()),
             Any::V3_1_1Pubcomp(ack) => Packet::Completed(ack.packet_id()),
             Any::V5_0Pubcomp(ack) => Packet::Completed(ack.packet_id()),
-            Any::V3_1_1Subscribe(subscribe) => Packet::Subscribe {
-                id: subscribe.packet_id(),
-                filters: subscribe.entries().iter().map(|entry| wanted(entry, None)).collect(),
-            },
+            Any::V3_1_1Subscribe(subscribe) => {
+                // A bridge would forward its own messages again, and needs the flag to retain those of others.
+                let is_bridge = self.framer.is_bridge();
+                let filters = subscribe.entries().iter().map(|entry| Wanted {
+                    no_local: is_bridge,
+                    as_published: is_bridge,
+                    ..wanted(entry, None)
+                });
+                Packet::Subscribe { id: subscribe.packet_id(), filters: filters.collect() }
+            }
             Any::V5_0Subscribe(subscribe) => {
                 let number = subscribe.props().iter().find_map(|one| match one {
                     Property::SubscriptionIdentifier(number) => Some(number.val()),
@@ -242,7 +263,8 @@ impl Wire {
 
     /// Lets a client in. `retains`: messages are kept for later subscribers.
     pub(crate) fn accept(&mut self, welcome: &Welcome, retains: bool) {
-        let is_present = welcome.is_present;
+        // MQTT 3.1 has no such flag.
+        let is_present = welcome.is_present && !self.framer.is_3_1();
         if !self.is_5() {
             let connack = v3_1_1::Connack::builder().session_present(is_present);
             return self.answer(connack.return_code(ConnectReturnCode::Accepted).build());
@@ -465,7 +487,7 @@ impl Wire {
     }
 }
 
-fn connect_3(connect: &v3_1_1::Connect) -> Connect {
+fn connect_3(connect: &v3_1_1::Connect, is_3_1: bool) -> Connect {
     let will = connect.will_topic().map(|name| Publish {
         name: name.to_owned(),
         qos: connect.will_qos() as u8,
@@ -479,6 +501,7 @@ fn connect_3(connect: &v3_1_1::Connect) -> Connect {
         // Its session ends with the connection, or never.
         expiry: if connect.clean_session() { 0 } else { u32::MAX },
         is_told: false,
+        version: if is_3_1 { "3.1" } else { "3.1.1" },
         receive_max: None,
         user: connect.user_name().map(str::to_owned),
         password: connect.password().map(Bytes::copy_from_slice),
@@ -510,6 +533,7 @@ fn connect_5(connect: &v5_0::Connect) -> Connect {
         is_clean: connect.clean_start(),
         expiry: connect.props().iter().find_map(session_expiry).unwrap_or(0),
         is_told: true,
+        version: "5",
         receive_max: connect.props().iter().find_map(|one| match one {
             Property::ReceiveMaximum(most) => Some(most.val()),
             _ => None,

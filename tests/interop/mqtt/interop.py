@@ -204,12 +204,12 @@ def reserved(version):
 
 
 def unsupported(version):
-    """MQTT 3.1 and enhanced authentication are refused at once."""
+    """Enhanced authentication is refused at once, and MQTT 3.1 is not."""
     if version != "5":
         return
     method = Properties(PacketTypes.CONNECT)
     method.AuthenticationMethod = "SCRAM-SHA-256"
-    for protocol, more, expected in ((mqtt.MQTTv31, {}, 0x84), (mqtt.MQTTv5, {"properties": method}, 0x8C)):
+    for protocol, more, expected in ((mqtt.MQTTv31, {}, 0), (mqtt.MQTTv5, {"properties": method}, 0x8C)):
         reasons = queue.Queue()
         client = mqtt.Client(CallbackAPIVersion.VERSION2, "old", protocol=protocol)
         client.on_connect = lambda client, data, flags, reason, properties: reasons.put(reason.value)

@@ -1,0 +1,308 @@
+//! Splits a client's bytes into packets, and prepares each for the decoder in `wire.rs`. That decoder knows
+//! only MQTT 3.1.1 and 5, and builds every property and filter before any limit applies.
+//!
+//! Invariant: a malformed packet is passed on, so that the decoder alone decides what is valid.
+
+use super::packet::{Reason, Refusal};
+use bytes::{Buf, BytesMut};
+use ringmq_schema::limits::PROPERTIES_MAX;
+
+/// Most properties in one list that are decoded.
+const DECODED_PROPERTIES_MAX: usize = 4_096;
+/// Most filters in one SUBSCRIBE or UNSUBSCRIBE.
+const FILTERS_MAX: usize = 32_768;
+/// A shorter packet cannot exceed either.
+const HARMLESS_BYTES: usize = 2 * DECODED_PROPERTIES_MAX;
+
+const CONNECT: u8 = 1;
+const PUBLISH: u8 = 3;
+const PUBREL: u8 = 6;
+const SUBSCRIBE: u8 = 8;
+const UNSUBSCRIBE: u8 = 10;
+/// In the first byte of a packet.
+const DUP_FLAG: u8 = 0x08;
+const QOS_FLAGS: u8 = 0x06;
+/// In the flags of a CONNECT.
+const WILL_FLAG: u8 = 0x04;
+/// In its protocol level. This is mosquitto's extension.
+const BRIDGE_FLAG: u8 = 0x80;
+const TOPIC_ALIAS: u8 = 0x23;
+
+/// The packets of one connection.
+#[derive(Default)]
+pub(crate) struct Framer {
+    packet_bytes_max: usize,
+    /// The beginning of a packet whose rest has not arrived.
+    partial: Vec<u8>,
+    /// The protocol level of the CONNECT, or 0 before it.
+    level: u8,
+}
+
+impl Framer {
+    pub(crate) fn new(packet_bytes_max: usize) -> Framer {
+        Framer { packet_bytes_max, ..Framer::default() }
+    }
+
+    pub(crate) fn is_3_1(&self) -> bool {
+        self.level & !BRIDGE_FLAG == 3
+    }
+
+    /// Whether the client is a broker that forwards messages with MQTT 3.1 or 3.1.1.
+    pub(crate) fn is_bridge(&self) -> bool {
+        self.level & BRIDGE_FLAG != 0
+    }
+
+    /// Passes the next packet to `decode`. `None`: the input is used up.
+    pub(crate) fn next<T>(
+        &mut self,
+        input: &mut BytesMut,
+        decode: impl FnOnce(&[u8]) -> T,
+    ) -> Result<Option<T>, Refusal> {
+        if self.partial.is_empty()
+            && let Some(packet) = input.get(..self.needed_bytes(input))
+        {
+            let decoded = decode(self.prepare(packet)?.as_deref().unwrap_or(packet));
+            let bytes = packet.len();
+            input.advance(bytes);
+            return Ok(Some(decoded));
+        }
+        while let missing @ 1.. = self.needed_bytes(&self.partial) - self.partial.len() {
+            if input.is_empty() {
+                return Ok(None);
+            }
+            let bytes = missing.min(input.len());
+            self.partial.extend_from_slice(&input[..bytes]);
+            input.advance(bytes);
+        }
+        let packet = std::mem::take(&mut self.partial);
+        Ok(Some(decode(&self.prepare(&packet)?.unwrap_or(packet))))
+    }
+
+    /// The length of the packet that begins so, or a lower bound. If the decoder will reject its header, it is
+    /// the length of that.
+    fn needed_bytes(&self, beginning: &[u8]) -> usize {
+        let Some((length, rest)) = beginning.get(1..).and_then(split_varint) else {
+            return (beginning.len() + 1).min(5);
+        };
+        let header = beginning.len() - rest.len();
+        if header + length > self.packet_bytes_max { header } else { header + length }
+    }
+
+    /// Returns the packet that is decoded instead, if there is one.
+    #[inline]
+    fn prepare(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+        if matches!(self.level, 4 | 5) && packet.len() < HARMLESS_BYTES {
+            return Ok(None);
+        }
+        self.screen(packet)
+    }
+
+    fn screen(&mut self, packet: &[u8]) -> Result<Option<Vec<u8>>, Refusal> {
+        let Some((body, _)) = packet.get(1..).and_then(split_sized) else { return Ok(None) };
+        let first = packet[0];
+        let kind = first >> 4;
+        if self.level == 0 {
+            match (kind, split_string(body)) {
+                (CONNECT, Some((b"MQIsdp", [level @ (3 | 0x83), rest @ ..])))
+                | (CONNECT, Some((b"MQTT", [level @ 0x84, rest @ ..]))) => {
+                    self.level = *level;
+                    return Ok(Some(assemble(first, &[b"\0\x04MQTT\x04", rest])));
+                }
+                (CONNECT, Some((_, [level @ (4 | 5), ..]))) => self.level = *level,
+                _ => return Ok(None),
+            }
+        }
+        let Some((head, mut rest)) = split_head(first, body) else { return Ok(None) };
+        if self.level == 5 {
+            let Some((list, payload)) = split_sized(rest) else { return Ok(None) };
+            match check_properties(list) {
+                Err(_) if kind == PUBLISH => return Ok(Some(shorten(first, head, list))),
+                checked => checked?,
+            }
+            if kind == CONNECT
+                && head[7] & WILL_FLAG != 0
+                && let Some((list, _)) =
+                    split_string(payload).and_then(|(_, will)| split_sized(will))
+            {
+                check_properties(list)?;
+            }
+            rest = payload;
+        }
+        if matches!(kind, SUBSCRIBE | UNSUBSCRIBE) {
+            check_filters(rest, usize::from(kind == SUBSCRIBE))?;
+        }
+        // Only MQTT 3.1 marks these packets when it repeats them.
+        let may_have_dup = self.is_3_1() && matches!(kind, PUBREL | SUBSCRIBE | UNSUBSCRIBE);
+        Ok(may_have_dup.then(|| assemble(first & !DUP_FLAG, &[body])))
+    }
+}
+
+/// A PUBLISH with just enough user properties to be rejected by a reason code. Later packets may use its topic alias.
+fn shorten(first: u8, head: &[u8], list: &[u8]) -> Vec<u8> {
+    let alias = properties(list).find(|property| property[0] == TOPIC_ALIAS).unwrap_or_default();
+    let empty = b"\x26\0\0\0\0".repeat(PROPERTIES_MAX + 1);
+    assemble(first, &[head, &with_length(&[alias, &empty].concat())])
+}
+
+fn too_many(what: &str, most: usize) -> Refusal {
+    Refusal::new(Reason::TooLarge, format!("a packet has more than {most} {what}"))
+}
+
+fn check_properties(list: &[u8]) -> Result<(), Refusal> {
+    match properties(list).nth(DECODED_PROPERTIES_MAX) {
+        Some(_) => Err(too_many("properties", DECODED_PROPERTIES_MAX)),
+        None => Ok(()),
+    }
+}
+
+fn check_filters(filters: &[u8], option_bytes: usize) -> Result<(), Refusal> {
+    match (0..=FILTERS_MAX).try_fold(filters, |rest, _| split_string(rest)?.1.get(option_bytes..)) {
+        Some(_) => Err(too_many("filters", FILTERS_MAX)),
+        None => Ok(()),
+    }
+}
+
+/// The bytes of each property, by the types in section 2.2.2.2 of MQTT 5.
+fn properties(mut list: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let (id, value) = list.split_first()?;
+        let rest = match id {
+            0x01 | 0x17 | 0x19 | 0x24 | 0x25 | 0x28..=0x2a => value.get(1..)?,
+            0x13 | 0x21..=0x23 => value.get(2..)?,
+            0x02 | 0x11 | 0x18 | 0x27 => value.get(4..)?,
+            0x0b => split_varint(value)?.1,
+            0x26 => split_string(split_string(value)?.1)?.1,
+            _ => split_string(value)?.1,
+        };
+        let property = &list[..list.len() - rest.len()];
+        list = rest;
+        Some(property)
+    })
+}
+
+/// Splits off what precedes the properties of a packet.
+fn split_head(first: u8, body: &[u8]) -> Option<(&[u8], &[u8])> {
+    let bytes = match first >> 4 {
+        CONNECT => 10,
+        PUBLISH => split_string(body)?.0.len() + if first & QOS_FLAGS == 0 { 2 } else { 4 },
+        // Acknowledgements have a packet id, and may have a reason code.
+        4..=7 => body.len().min(3),
+        // DISCONNECT and AUTH have only a reason code.
+        14 | 15 => 1,
+        _ => 2,
+    };
+    body.split_at_checked(bytes)
+}
+
+fn split_varint(bytes: &[u8]) -> Option<(usize, &[u8])> {
+    let mut value = 0;
+    for (at, byte) in bytes.iter().take(4).enumerate() {
+        value |= usize::from(byte & 0x7f) << (7 * at);
+        if *byte < 0x80 {
+            return Some((value, &bytes[at + 1..]));
+        }
+    }
+    None
+}
+
+/// Splits off as many bytes as a leading variable byte integer says.
+fn split_sized(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = split_varint(bytes)?;
+    rest.split_at_checked(length)
+}
+
+fn split_string(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u16::from_be_bytes(*length).into())
+}
+
+/// The reverse of [`split_sized`].
+fn with_length(bytes: &[u8]) -> Vec<u8> {
+    let mut all = Vec::new();
+    let mut length = bytes.len();
+    while length >= 0x80 {
+        all.push(length as u8 | 0x80);
+        length >>= 7;
+    }
+    all.push(length as u8);
+    all.extend_from_slice(bytes);
+    all
+}
+
+fn assemble(first: u8, parts: &[&[u8]]) -> Vec<u8> {
+    [vec![first], with_length(&parts.concat())].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fuzzing::read_mqtt;
+    use crate::tests::Random;
+
+    const USER_PROPERTY: &[u8] = b"\x26\0\x01k\0\0";
+
+    fn connect(list: &[u8], of_will: &[u8]) -> Vec<u8> {
+        let head = b"\0\x04MQTT\x05\x06\0\0";
+        assemble(
+            0x10,
+            &[head, &with_length(list), b"\0\x01c", &with_length(of_will), b"\0\x01t\0\0"],
+        )
+    }
+
+    /// What the decoder gets.
+    fn framed(bytes: &[u8], piece_bytes: usize) -> Result<Vec<Vec<u8>>, Refusal> {
+        let mut framer = Framer::new(1 << 20);
+        let mut packets = Vec::new();
+        for mut input in bytes.chunks(piece_bytes).map(BytesMut::from) {
+            while let Some(packet) = framer.next(&mut input, <[u8]>::to_vec)? {
+                packets.push(packet);
+            }
+        }
+        Ok(packets)
+    }
+
+    #[test]
+    fn too_many_properties_or_filters_do_not_reach_the_decoder() {
+        let after_connect = |packet| [connect(&[], &[]), packet].concat();
+        for excess in [0, 1] {
+            let list = USER_PROPERTY.repeat(DECODED_PROPERTIES_MAX + excess);
+            let filters = |filter: &[u8]| filter.repeat(FILTERS_MAX + excess);
+            for bytes in [
+                connect(&list, &[]),
+                connect(&[], &list),
+                after_connect(assemble(0x40, &[b"\0\x01\0", &with_length(&list)])),
+                after_connect(assemble(0xe0, &[b"\0", &with_length(&list)])),
+                after_connect(assemble(0x82, &[b"\0\x01", &with_length(&list), b"\0\x01a\0"])),
+                after_connect(assemble(0x82, &[b"\0\x01\0", &filters(b"\0\x01a\0")])),
+                after_connect(assemble(0xa2, &[b"\0\x01\0", &filters(b"\0\x01a")])),
+            ] {
+                assert_eq!(framed(&bytes, 1_000).is_err(), excess > 0, "{:?}", &bytes[..32]);
+            }
+        }
+        let alias = [TOPIC_ALIAS, 0, 7];
+        let list = [USER_PROPERTY.repeat(100_000), alias.to_vec()].concat();
+        let bytes = after_connect(assemble(0x32, &[b"\0\x01t\0\x01", &with_length(&list), b"x"]));
+        let publish = framed(&bytes, 1_000).unwrap().remove(1);
+        assert!(publish.len() < HARMLESS_BYTES && publish.windows(3).any(|it| it == alias));
+        assert!(read_mqtt(&bytes, 1_000).unwrap_err().contains("user properties"));
+    }
+
+    #[test]
+    fn any_bytes_give_the_same_packets_in_any_pieces() {
+        let connects = [
+            connect(USER_PROPERTY, USER_PROPERTY),
+            assemble(0x10, &[b"\0\x06MQIsdp\x83\x02\0\0\0\x01c"]),
+        ];
+        let rest =
+            [assemble(0x8a, &[b"\0\x01\0\x01a\0"]), assemble(0x30, &[b"\0\x01a", &[0; 130]])]
+                .concat();
+        for seed in 1..3_000 {
+            let mut random = Random(seed);
+            let mut bytes = [&connects[random.below(2)][..], &rest].concat();
+            for _ in 0..random.below(6) {
+                bytes[random.below(56)] = random.below(256) as u8;
+            }
+            assert_eq!(framed(&bytes, 1 + random.below(9)), framed(&bytes, bytes.len()), "{seed}");
+        }
+    }
+}
