@@ -51,14 +51,15 @@ pub(crate) async fn serve(mqtt: Arc<Mqtt>, stream: TcpStream, needs_tls: bool) -
     let opened = socket::open((&mqtt.tls, tls::MQTT), (stream, needs_tls), limit).await?;
     let Some((mut stream, visitor)) = opened else { return Ok(()) };
     let mut input = BytesMut::new();
-    match socket::within(limit, stream.read_u8()).await? {
+    let first = socket::within(limit, stream.read_u8()).await?;
+    match first {
         // Boxed, so that other connections have no room for it.
         websocket::FIRST => {
             stream = socket::within(limit, websocket::accept(&mqtt.config, stream).boxed()).await?
         }
         first => input.extend([first]),
     }
-    run(mqtt, visitor, (stream, input)).await
+    run(mqtt, visitor, (stream, input), first == websocket::FIRST).await
 }
 
 /// What became of a record of the session, and the step that waits for it.
@@ -113,6 +114,7 @@ async fn run(
     mqtt: Arc<Mqtt>,
     visitor: Visitor,
     (stream, input): (socket::Stream, BytesMut),
+    is_websocket: bool,
 ) -> io::Result<()> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let limits = Limits::of(&mqtt.config);
@@ -136,7 +138,8 @@ async fn run(
     let id = client.joined.as_ref().map(|(_, mailbox)| format!("{:?}: ", mailbox.client()));
     // Boxed, so that open connections have no room for it.
     client.leave().boxed().await;
-    if ended.is_some() && served.is_ok() {
+    // A WebSocket that ends without a Close frame counts as broken.
+    if (ended.is_some() || is_websocket) && served.is_ok() {
         linger(reader.unsplit(writer)).boxed().await;
     }
     match ended {

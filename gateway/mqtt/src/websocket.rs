@@ -14,9 +14,12 @@ use tokio_tungstenite::tungstenite::handshake::machine::TryParse as _;
 use tokio_tungstenite::tungstenite::handshake::server::{
     Request, Response, create_response, write_response,
 };
-use tokio_tungstenite::tungstenite::http::header::{ORIGIN, SEC_WEBSOCKET_PROTOCOL};
+use tokio_tungstenite::tungstenite::http::header::{
+    CONTENT_LENGTH, ORIGIN, SEC_WEBSOCKET_PROTOCOL,
+};
 use tokio_tungstenite::tungstenite::http::{HeaderValue, StatusCode, Uri};
-use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
+use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 
 /// Begins `GET`, and no CONNECT.
 pub(crate) const FIRST: u8 = b'G';
@@ -26,22 +29,22 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 
 /// Does the handshake on a connection from which [`FIRST`] has been read.
 pub(crate) async fn accept(config: &Config, mut stream: Stream) -> io::Result<Stream> {
-    let request = read_request(&mut stream).await?;
-    let mut response = create_response(&request).map_err(io::Error::other)?;
-    let refusal = check(config, &request).err();
-    if let Some((status, _)) = refusal {
-        response = Response::default();
-        *response.status_mut() = status;
-    } else {
-        let chosen = HeaderValue::from_static(SUBPROTOCOL);
-        response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, chosen);
-    }
+    let request = read_request(&mut stream).await.map_err(bad_request);
+    let (response, refusal) = match request.and_then(|request| respond(config, &request)) {
+        Ok(response) => (response, None),
+        Err((status, text)) => {
+            let mut response = Response::default();
+            *response.status_mut() = status;
+            response.headers_mut().insert(CONTENT_LENGTH, text.len().into());
+            (response, Some(text))
+        }
+    };
     let mut bytes = Vec::new();
     write_response(&mut bytes, &response).map_err(io::Error::other)?;
-    bytes.extend(refusal.map_or("", |(_, text)| text).as_bytes());
+    bytes.extend(refusal.as_deref().unwrap_or_default().as_bytes());
     stream.write_all(&bytes).await?;
     stream.flush().await?;
-    if let Some((_, text)) = refusal {
+    if let Some(text) = refusal {
         return Err(io::Error::other(text));
     }
     // A message may hold the largest packet and some small ones.
@@ -79,8 +82,13 @@ async fn read_request(stream: &mut Stream) -> io::Result<Request> {
     }
 }
 
+fn bad_request(reason: impl ToString) -> (StatusCode, String) {
+    (StatusCode::BAD_REQUEST, reason.to_string())
+}
+
 /// Decides on the request for an upgrade.
-fn check(config: &Config, request: &Request) -> Result<(), (StatusCode, &'static str)> {
+fn respond(config: &Config, request: &Request) -> Result<Response, (StatusCode, String)> {
+    let mut response = create_response(request).map_err(bad_request)?;
     let headers = request.headers();
     // Any page that a browser shows could use what needs no password.
     let needs_password = config.access && config.anonymous_user.is_empty();
@@ -88,13 +96,17 @@ fn check(config: &Config, request: &Request) -> Result<(), (StatusCode, &'static
         && !origin.to_str().is_ok_and(|origin| is_allowed(origin, &config.mqtt_origins))
     {
         tracing::warn!(?origin, "a browser is refused: add its origin to mqtt_origins");
-        return Err((StatusCode::FORBIDDEN, "this origin is not in the gateway's mqtt_origins"));
+        return Err((
+            StatusCode::FORBIDDEN,
+            "this origin is not in the gateway's mqtt_origins".to_owned(),
+        ));
     }
     let offered = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().flat_map(HeaderValue::to_str);
     if !offered.flat_map(|names| names.split(',')).any(|name| name.trim() == SUBPROTOCOL) {
-        return Err((StatusCode::BAD_REQUEST, "the WebSocket subprotocol must be mqtt"));
+        return Err(bad_request("the WebSocket subprotocol must be mqtt"));
     }
-    Ok(())
+    response.headers_mut().insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(SUBPROTOCOL));
+    Ok(response)
 }
 
 /// Whether a list has this origin, its host, or `*`.
@@ -160,6 +172,10 @@ impl AsyncWrite for Binary {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.socket.poll_ready_unpin(context)).map_err(io::Error::other)?;
+        let frame = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+        // The crate's own Close frame has no status code. This fails if either side has sent one.
+        let _ = self.socket.start_send_unpin(Message::Close(Some(frame)));
         self.socket.poll_close_unpin(context).map_err(io::Error::other)
     }
 }
