@@ -71,6 +71,8 @@ enum Answered {
     /// The message with this number is on its way.
     Taken(u64, Result<(Storing, Turn), Refusal>),
     Subscribed(Vec<Result<u8, Refusal>>),
+    /// Suspended subscriptions were added again.
+    Reinstated(Vec<Result<u8, Refusal>>),
     Unsubscribed(Vec<bool>, Result<(), Refusal>),
 }
 
@@ -95,6 +97,8 @@ struct Client {
     visitor: Visitor,
     /// With access control.
     login: Option<Box<Login>>,
+    /// Suspended subscriptions are allowed again, and wait until nothing else is being decided.
+    must_reinstate: bool,
     session: Session,
     /// What is decided at the moment. The next packet is read afterwards.
     asking: Option<BoxFuture<'static, Answered>>,
@@ -122,6 +126,7 @@ async fn run(
         mqtt,
         visitor,
         login: None,
+        must_reinstate: false,
         session: Session::new(limits),
         asking: None,
         storing: FuturesUnordered::new(),
@@ -281,6 +286,9 @@ impl Client {
 
     /// Takes what the client sent, as far as that can be decided now.
     fn hear(&mut self, input: &mut BytesMut) {
+        if self.must_reinstate && self.asking.is_none() {
+            self.recheck();
+        }
         while self.asking.is_none()
             && let Some(asked) = self.session.take(input)
         {
@@ -293,12 +301,26 @@ impl Client {
         }
     }
 
-    /// Ends the connection if its user may not have it any more.
+    /// Ends the connection if its user may not have it any more, and reinstates what it may have again.
     fn recheck(&mut self) {
-        if let (Some(login), Some((_, mailbox))) = (&self.login, &self.joined)
-            && let Err(refusal) = permissions::recheck(&self.mqtt, login, mailbox)
-        {
-            self.session.end(refusal);
+        let (Some(login), Some((identity, mailbox))) = (&self.login, &self.joined) else { return };
+        let allowed = match permissions::recheck(&self.mqtt, login, mailbox) {
+            Ok(allowed) => allowed,
+            Err(refusal) => return self.session.end(refusal),
+        };
+        self.must_reinstate = !allowed.is_empty();
+        if self.must_reinstate && self.asking.is_none() && !self.session.is_over() {
+            let filters =
+                allowed.into_iter().map(|it| Ok(Wanted { is_suspended: false, ..it })).collect();
+            let mqtt = Arc::clone(&self.mqtt);
+            let subscribing = subscribe(
+                mqtt,
+                identity.clone(),
+                Arc::clone(mailbox),
+                self.keeper.clone(),
+                filters,
+            );
+            self.asking = Some(subscribing.map(Answered::Reinstated).boxed());
         }
     }
 
@@ -476,6 +498,14 @@ impl Client {
                 // The user may have changed after the filters were checked.
                 self.recheck();
             }
+            Answered::Reinstated(results) => {
+                self.list();
+                // The client cannot be told, and its next connection tries again.
+                if let Some(refusal) = results.into_iter().find_map(Result::err) {
+                    self.session.end(refusal);
+                }
+                self.recheck();
+            }
             Answered::Unsubscribed(had, Ok(())) => self.session.unsubscribed(&had),
             Answered::Unsubscribed(_, Err(refusal)) => self.session.end(refusal),
         }
@@ -543,25 +573,29 @@ async fn subscribe(
     keeper: Option<Arc<Keeper>>,
     filters: Vec<Result<Wanted, Refusal>>,
 ) -> Vec<Result<u8, Refusal>> {
-    let (mut results, asked) = (Vec::new(), Instant::now());
+    let mut results: Vec<Result<u8, Refusal>> = Vec::new();
+    let asked = Instant::now();
     for wanted in filters {
         let subscribed = async {
             let mut wanted = wanted?;
+            mailbox.check_limit(&wanted.filter)?;
             permissions::check_filter(&mqtt, (&identity, mailbox.client()), &wanted.filter).await?;
             let (start, _reading) = Mqtt::start(&mqtt, &mailbox, &wanted.filter, asked).await?;
             wanted.start = start;
             let kept = retained::Subscribing::begin(&mailbox, &wanted);
             let qos = Mqtt::subscribe(&mqtt, &identity, &mailbox, wanted.clone()).await?;
+            mailbox.remove_suspended(&wanted.filter);
             if let Some(kept) = kept {
                 kept.finish(&mqtt, Wanted { qos, ..wanted }).await;
             }
             Ok(qos)
         };
-        let subscribed = subscribed.await;
-        if let Err(refusal) = &subscribed {
-            tracing::info!(client = mailbox.client(), %refusal, "an MQTT subscription is refused");
-        }
-        results.push(subscribed);
+        results.push(subscribed.await);
+        tokio::task::coop::consume_budget().await;
+    }
+    if let Some(first) = results.iter().find_map(|result| result.as_ref().err()) {
+        let count = results.iter().filter(|result| result.is_err()).count();
+        tracing::info!(client = mailbox.client(), count, %first, "MQTT subscriptions are refused");
     }
     if let Some(keeper) = keeper
         && let Err(refusal) = keeper.save(&mqtt).await

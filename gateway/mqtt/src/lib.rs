@@ -15,7 +15,7 @@
 //! | `qos2.rs` | quality of service 2 over several connections |
 //! | `messages.rs`, `publishing.rs` | messages in both directions, and how they are stored |
 //! | `state.rs`, `mailbox.rs`, `readers.rs` | who gets which message, and what waits for whom |
-//! | `start.rs` | where a subscription begins |
+//! | `subscriptions.rs`, `start.rs` | a client's subscriptions, and where each begins |
 //! | `index.rs` | where the messages are that a session has missed |
 //! | `shared.rs` | subscriptions that several clients share |
 //! | `retained.rs` | messages that are kept for later subscribers |
@@ -54,6 +54,7 @@ mod sessions;
 mod shared;
 mod start;
 mod state;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod websocket;

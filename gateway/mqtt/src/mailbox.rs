@@ -1,7 +1,8 @@
 //! The messages that wait for one client, and its subscriptions.
 //!
 //! Invariants:
-//! - a client that reads slowly delays nobody else: what does not fit here is left in the log;
+//! - a client that reads slowly delays nobody else: what does not fit here is left in the log, whatever
+//!   its QoS;
 //! - a client gets each message of a queue once and in order. From the first one that was left in the log,
 //!   it gets the queue's messages from there, until it has caught up with the reader that all share;
 //! - a session that outlives the connection owes its client each message that this has not acknowledged, and
@@ -14,9 +15,9 @@ use super::names;
 use super::packet::{Reason, Refusal, Wanted};
 use super::record::{self, Place, Places};
 use super::shared::{self, Done, Feeder};
+use super::subscriptions::Subscriptions;
 use ringmq::Queue;
-use ringmq_gateway_base::drops::{DropReason, Protocol};
-use ringmq_gateway_base::metrics::Figures;
+use ringmq_gateway_base::time::now_ms;
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::IpAddr;
 use std::ops::{Bound, Range};
@@ -74,11 +75,17 @@ enum Offered {
     /// No subscription matches.
     Unwanted,
     Full,
+    /// It has QoS 0, and has waited too long for the client.
+    Stale,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
-    subscriptions: Vec<Wanted>,
+    subscriptions: Subscriptions,
+    /// By filter, the subscriptions that the user's ACLs deny.
+    suspended: BTreeMap<String, Wanted>,
+    /// When the client last fell behind the shared reader, in ms since 1970.
+    lagging_since_ms: Option<u64>,
     waiting: VecDeque<Waiting>,
     bytes: usize,
     at: BTreeMap<Queue, At>,
@@ -116,6 +123,8 @@ pub(crate) struct Room {
     pub(crate) subscriptions: usize,
     /// Messages that the client takes before it acknowledges the first.
     pub(crate) unacknowledged: usize,
+    /// How long a QoS 0 message waits in the log for the client.
+    pub(crate) lag_ms: u64,
 }
 
 /// See the module.
@@ -151,18 +160,39 @@ impl Mailbox {
     /// replaced one.
     pub(crate) fn subscribe(&self, wanted: Wanted) -> Result<Option<Wanted>, Refusal> {
         let mut inner = self.lock();
-        let same = inner.subscriptions.iter_mut().find(|known| known.filter == wanted.filter);
-        if let Some(same) = same {
+        inner.check_limit(&wanted.filter, self.room)?;
+        if let Some(same) = inner.subscriptions.find(&wanted.filter) {
             let wanted = Wanted { start: same.start.clone(), ..wanted };
             return Ok(Some(std::mem::replace(same, wanted)));
         }
-        let most = self.room.subscriptions;
-        if inner.subscriptions.len() >= most {
-            let text = format!("the client has {most} subscriptions, which is the limit");
-            return Err(Refusal::new(Reason::QuotaExceeded, text));
-        }
-        inner.subscriptions.push(wanted);
+        inner.subscriptions.add(wanted);
         Ok(None)
+    }
+
+    /// Fails if a subscription with this filter would be one too many.
+    pub(crate) fn check_limit(&self, filter: &str) -> Result<(), Refusal> {
+        self.lock().check_limit(filter, self.room)
+    }
+
+    /// Whether an active subscription has this filter.
+    pub(crate) fn has(&self, filter: &str) -> bool {
+        self.lock().subscriptions.find(filter).is_some()
+    }
+
+    /// Keeps a subscription in the session, without any messages for it.
+    pub(crate) fn suspend(&self, wanted: Wanted) {
+        self.lock()
+            .suspended
+            .insert(wanted.filter.clone(), Wanted { is_suspended: true, ..wanted });
+    }
+
+    pub(crate) fn suspended(&self) -> Vec<Wanted> {
+        self.lock().suspended.values().cloned().collect()
+    }
+
+    /// Returns whether a subscription with this filter was suspended.
+    pub(crate) fn remove_suspended(&self, filter: &str) -> bool {
+        self.lock().suspended.remove(filter).is_some()
     }
 
     /// Undoes [`Mailbox::subscribe`]. The subscription that it replaced goes on, unless it has ended meanwhile.
@@ -172,7 +202,7 @@ impl Mailbox {
             return;
         };
         let mut inner = self.lock();
-        if let Some(same) = inner.subscriptions.iter_mut().find(|known| known.filter == filter) {
+        if let Some(same) = inner.subscriptions.find(filter) {
             *same = replaced;
         }
     }
@@ -180,24 +210,23 @@ impl Mailbox {
     /// Returns whether there was a subscription with this filter.
     pub(crate) fn unsubscribe(&self, filter: &str) -> bool {
         let mut inner = self.lock();
-        let before = inner.subscriptions.len();
-        inner.subscriptions.retain(|known| known.filter != filter);
+        let had = inner.subscriptions.remove(filter);
         inner.feeders.remove(filter);
         if inner.is_lasting {
             inner.drop_unsent(filter);
         }
-        if inner.subscriptions.is_empty() {
+        if inner.subscriptions.count() == 0 {
             let mut at = std::mem::take(&mut inner.at);
             at.retain(|queue, _| inner.last_unfinished(queue).is_some());
             inner.at = at;
         }
-        inner.subscriptions.len() < before
+        had
     }
 
     /// A shared subscription gets its messages from here. It may have ended meanwhile.
     pub(crate) fn feed(&self, filter: &str, feeder: Feeder) {
         let mut inner = self.lock();
-        if inner.subscriptions.iter().any(|known| known.filter == filter) {
+        if inner.subscriptions.find(filter).is_some() {
             inner.feeders.insert(filter.to_owned(), feeder);
         }
     }
@@ -218,7 +247,7 @@ impl Mailbox {
     pub(crate) fn owe_kept(&self, filter: &str, is_owed: bool, is_late: bool) {
         let mut inner = self.lock();
         inner.is_changed |= is_late;
-        for wanted in inner.subscriptions.iter_mut().filter(|known| known.filter == filter) {
+        if let Some(wanted) = inner.subscriptions.find(filter) {
             wanted.is_owed_kept = is_owed;
         }
         self.came.notify_one();
@@ -253,18 +282,19 @@ impl Mailbox {
         self.came.notify_one();
     }
 
-    /// All subscriptions.
+    /// All subscriptions, also the suspended ones.
     pub(crate) fn subscriptions(&self) -> Vec<Wanted> {
-        self.lock().subscriptions.clone()
+        let inner = self.lock();
+        inner.subscriptions.iter().chain(inner.suspended.values()).cloned().collect()
     }
 
-    /// The filters of all subscriptions.
+    /// The filters of all active subscriptions.
     pub(crate) fn filters(&self) -> Vec<String> {
         self.lock().subscriptions.iter().map(|known| known.filter.clone()).collect()
     }
 
     /// Takes a message from the shared reader.
-    pub(crate) fn offer(&self, delivery: &Arc<Delivery>, figures: &Figures) {
+    pub(crate) fn offer(&self, delivery: &Arc<Delivery>) {
         let mut inner = self.lock();
         match inner.at.get(&delivery.queue) {
             Some(At::Behind(_)) => return,
@@ -272,14 +302,14 @@ impl Mailbox {
             Some(At::Ahead(_)) => drop(inner.at.remove(&delivery.queue)),
             None => {}
         }
-        match inner.take(delivery, &self.client, self.room) {
-            (Offered::Taken, _) => self.came.notify_one(),
-            (Offered::Unwanted, _) => {}
-            // Nobody promised that it arrives.
-            (Offered::Full, 0) => {
-                figures.drops.record(Protocol::Mqtt, DropReason::SlowClient, 1, &self.client)
-            }
-            (Offered::Full, _) => {
+        match inner.take(delivery, &self.client, self.room, 0) {
+            Offered::Taken => self.came.notify_one(),
+            Offered::Unwanted | Offered::Stale => {}
+            Offered::Full => {
+                if !inner.at.values().any(|at| matches!(at, At::Behind(_))) {
+                    inner.lagging_since_ms = None;
+                }
+                inner.lagging_since_ms.get_or_insert_with(now_ms);
                 inner.at.insert(delivery.queue.clone(), At::Behind(delivery.offset));
                 if let Some(resumed) = inner.resumed.get_mut(&delivery.queue) {
                     resumed.is_lagging = true;
@@ -481,22 +511,29 @@ impl Mailbox {
     }
 
     /// Takes messages that were read from the log. `next`: the offset after them. `shared`: the next offset
-    /// of the shared reader, which must not read meanwhile.
+    /// of the shared reader, which must not read meanwhile. Returns how many were dropped for the client's lag.
     pub(crate) fn catch_up(
         &self,
         queue: &Queue,
         read: impl IntoIterator<Item = Arc<Delivery>>,
         next: u64,
         shared: u64,
-    ) {
+    ) -> u64 {
         let mut inner = self.lock();
         // The client may have ended its subscriptions.
         if !matches!(inner.at.get(queue), Some(At::Behind(_))) {
-            return;
+            return 0;
         }
-        let full = read
-            .into_iter()
-            .find(|delivery| inner.take(delivery, &self.client, self.room).0 == Offered::Full);
+        let limit_ms = now_ms().saturating_sub(self.room.lag_ms);
+        // A burst of old messages, as after an outage, does not make a client slow.
+        let is_slow = *inner.lagging_since_ms.get_or_insert_with(now_ms) <= limit_ms;
+        let stale_ms = if is_slow { limit_ms } else { 0 };
+        let mut dropped = 0;
+        let full = read.into_iter().find(|delivery| {
+            let offered = inner.take(delivery, &self.client, self.room, stale_ms);
+            dropped += u64::from(offered == Offered::Stale);
+            offered == Offered::Full
+        });
         let next = full.as_ref().map_or_else(|| inner.wanted_from(queue, next), |one| one.offset);
         if full.is_some() || next < shared {
             inner.at.insert(queue.clone(), At::Behind(next));
@@ -506,6 +543,7 @@ impl Mailbox {
             inner.at.remove(queue);
         }
         self.came.notify_one();
+        dropped
     }
 
     /// The next message for the client, if it can be sent now.
@@ -537,6 +575,18 @@ impl Mailbox {
 }
 
 impl Inner {
+    fn check_limit(&mut self, filter: &str, room: Room) -> Result<(), Refusal> {
+        let most = room.subscriptions;
+        if self.subscriptions.count() + self.suspended.len() < most
+            || self.subscriptions.find(filter).is_some()
+            || self.suspended.contains_key(filter)
+        {
+            return Ok(());
+        }
+        let text = format!("the client has {most} subscriptions: see mqtt_subscriptions_max");
+        Err(Refusal::new(Reason::QuotaExceeded, text))
+    }
+
     fn push(&mut self, waiting: Waiting) {
         self.bytes += waiting.delivery.bytes();
         self.waiting.push_back(waiting);
@@ -547,11 +597,10 @@ impl Inner {
     fn drop_unsent(&mut self, filter: &str) {
         let Inner { waiting, subscriptions, bytes, .. } = self;
         waiting.retain(|Waiting { delivery, qos, is_repeat, .. }| {
-            let matches = |filter: &str| names::matches(filter, &delivery.name);
             let stays = *qos < 2
                 || *is_repeat
-                || !matches(filter)
-                || subscriptions.iter().any(|wanted| matches(&wanted.filter));
+                || !names::matches(filter, &delivery.name)
+                || subscriptions.matching(&delivery.name).next().is_some();
             *bytes -= if stays { 0 } else { delivery.bytes() };
             stays
         });
@@ -592,31 +641,40 @@ impl Inner {
         (qos > 0 || !was_away).then_some(was_away && self.is_unsure)
     }
 
-    /// Puts a message into the queue if a subscription wants it. Returns with which quality of service, too.
-    fn take(&mut self, delivery: &Arc<Delivery>, client: &str, room: Room) -> (Offered, u8) {
+    /// Puts a message into the queue if a subscription wants it. With QoS 0, it must not be older than `stale_ms`.
+    fn take(
+        &mut self,
+        delivery: &Arc<Delivery>,
+        client: &str,
+        room: Room,
+        stale_ms: u64,
+    ) -> Offered {
         let is_own = delivery.publisher.as_deref() == Some(client);
         let wants = |wanted: &&Wanted| {
-            names::matches(&wanted.filter, &delivery.name)
-                && !(is_own && wanted.no_local)
-                && !wanted.start.is_after(&delivery.queue, delivery.offset, delivery.stored_ms)
+            let is_older =
+                wanted.start.is_after(&delivery.queue, delivery.offset, delivery.stored_ms);
+            !(is_older || is_own && wanted.no_local)
         };
-        let wanted = self.subscriptions.iter().filter(wants);
+        let wanted = self.subscriptions.matching(&delivery.name).filter(wants);
         let sent = self.owed.get(&delivery.queue).and_then(|it| it.get(&delivery.offset).copied());
         let unfinished = sent.filter(|qos| *qos > 1);
         let Some(qos) = wanted.clone().map(|wanted| wanted.qos).max().or(unfinished) else {
             // The subscription may have ended while the message was on its way.
             self.owed.get_mut(&delivery.queue).map(|owed| owed.remove(&delivery.offset));
-            return (Offered::Unwanted, 0);
+            return Offered::Unwanted;
         };
         // A message that was on its way needs its acknowledgement, whatever the subscription says by now.
         let qos = qos.min(delivery.qos).max(sent.unwrap_or(0));
         let Some(is_repeat) = self.is_repeat(delivery, qos) else {
-            return (Offered::Unwanted, qos);
+            return Offered::Unwanted;
         };
+        if qos == 0 && delivery.stored_ms < stale_ms {
+            return Offered::Stale;
+        }
         let bytes = self.bytes + delivery.bytes();
         // A message that is larger than all room waits alone.
         if !self.waiting.is_empty() && (self.waiting.len() >= room.messages || bytes > room.bytes) {
-            return (Offered::Full, qos);
+            return Offered::Full;
         }
         let retain = delivery.retain && wanted.clone().any(|wanted| wanted.as_published);
         let numbers = wanted.filter_map(|wanted| wanted.number).collect();
@@ -626,6 +684,6 @@ impl Inner {
         let (delivery, done) = (Arc::clone(delivery), None);
         self.waiting.push_back(Waiting { delivery, qos, numbers, retain, is_repeat, done });
         self.bytes = bytes;
-        (Offered::Taken, qos)
+        Offered::Taken
     }
 }

@@ -174,6 +174,9 @@ pub(crate) struct Wanted {
     pub(crate) as_published: bool,
     /// The client has not acknowledged all kept messages: a session that continues gets them again.
     pub(crate) is_owed_kept: bool,
+    /// The user's ACLs deny it, and it continues when they allow it again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_suspended: bool,
     #[serde(flatten)]
     pub(crate) start: Start,
 }

@@ -7,7 +7,7 @@
 use super::Mqtt;
 use super::mailbox::Mailbox;
 use super::names;
-use super::packet::{Reason, Refusal};
+use super::packet::{Reason, Refusal, Wanted};
 use super::shared;
 use ringmq_access::mqtt::{Device, Verdict};
 use ringmq_access::{Action, Refused, Resource, Subject, gate, rule};
@@ -67,7 +67,7 @@ fn may_subscribe(mqtt: &Mqtt, device: Device<'_>, filter: &str) -> Result<(), Re
     require(device, Action::Subscribe, filter, &mqtt.rules.topics(filter))
 }
 
-/// Judges a client. Only the newest rules refuse it: a session loses what it may not subscribe to.
+/// Judges a client. Only the newest rules refuse it: a session suspends what it may not subscribe to.
 async fn check(
     mqtt: &Mqtt,
     (identity, client_id): (&Identity, &str),
@@ -116,9 +116,16 @@ pub(crate) async fn check_name(
     .await
 }
 
-/// Checks that a client may stay connected, with what it has subscribed to.
-pub(crate) fn recheck(mqtt: &Mqtt, login: &Login, mailbox: &Mailbox) -> Result<(), Refusal> {
+/// Checks that a client may stay connected, with what it has subscribed to. Returns its suspended
+/// subscriptions that are allowed again.
+pub(crate) fn recheck(
+    mqtt: &Mqtt,
+    login: &Login,
+    mailbox: &Mailbox,
+) -> Result<Vec<Wanted>, Refusal> {
     let user = login.user().map_err(|why| Refusal::new(Reason::NotAuthorized, why))?;
     let device = Device { user: &user, client_id: mailbox.client(), address: mailbox.address };
-    mailbox.filters().iter().try_for_each(|filter| may_subscribe(mqtt, device, filter))
+    mailbox.filters().iter().try_for_each(|filter| may_subscribe(mqtt, device, filter))?;
+    let suspended = mailbox.suspended().into_iter();
+    Ok(suspended.filter(|wanted| may_subscribe(mqtt, device, &wanted.filter).is_ok()).collect())
 }

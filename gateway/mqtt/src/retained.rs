@@ -143,7 +143,7 @@ impl Subscribing {
     pub(crate) fn begin(mailbox: &Arc<Mailbox>, wanted: &Wanted) -> Option<Subscribing> {
         let is_wanted = match wanted.retained {
             Retained::Always => true,
-            Retained::IfNew => !mailbox.filters().contains(&wanted.filter),
+            Retained::IfNew => !mailbox.has(&wanted.filter),
             Retained::Never => false,
         };
         (is_wanted && shared::parts(&wanted.filter).is_none()).then(|| Subscribing::new(mailbox))

@@ -10,10 +10,11 @@
 use super::Mqtt;
 use super::keeper::{HAND_OVER, Keeper, Lost};
 use super::mailbox::Mailbox;
-use super::packet::{Connect, Reason, Refusal};
+use super::packet::{Connect, Reason, Refusal, Retained, Wanted};
 use super::permissions;
 use super::record::{self, Checkpoint, Places, Stored};
 use super::session::Numbers;
+use super::start::Start;
 use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringmq_gateway_base::Config;
@@ -412,16 +413,28 @@ async fn resume(
     let (incoming, releasing) = stored.once.ids();
     let Stored { subscriptions, places, at_ms, .. } = stored;
     let mut allowed = Vec::new();
+    let mut denial = None;
     for wanted in subscriptions {
         match permissions::check_filter(mqtt, (identity, keeper.mailbox.client()), &wanted.filter)
             .await
         {
+            // It begins where the last connection ended, and has missed changes of retained messages.
+            Ok(()) if wanted.is_suspended => allowed.push(Wanted {
+                is_suspended: false,
+                is_owed_kept: wanted.retained != Retained::Never,
+                start: Start::default(),
+                ..wanted
+            }),
             Ok(()) => allowed.push(wanted),
             Err(refusal) if refusal.reason == Reason::NotAuthorized => {
-                tracing::info!(client = keeper.mailbox.client(), %refusal, "an MQTT subscription ends");
+                keeper.mailbox.suspend(wanted);
+                denial = Some(refusal);
             }
             Err(refusal) => return Err(refusal),
         }
+    }
+    if let Some(refusal) = denial {
+        tracing::info!(client = keeper.mailbox.client(), %refusal, "MQTT subscriptions are suspended");
     }
     Mqtt::resume(mqtt, identity, &keeper.mailbox, allowed, places, is_unsure, at_ms).await?;
     keeper.run();

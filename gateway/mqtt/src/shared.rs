@@ -5,7 +5,8 @@
 //! - a message is consumed when its client has acknowledged it, or when it was sent with quality of
 //!   service 0;
 //! - it stays with its client for as long as that is connected. Then others get it;
-//! - it never becomes a dead letter: that its client left says nothing about the message.
+//! - it never becomes a dead letter: that its client left says nothing about the message;
+//! - a group with QoS 0 skips only what was published before a moment without any member.
 
 use super::Mqtt;
 use super::mailbox::{Mailbox, Waiting};
@@ -15,13 +16,17 @@ use super::packet::{Reason, Refusal, Wanted};
 use super::rules::Rules;
 use futures_util::future::join_all;
 use ring::digest::{SHA256, digest};
-use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received, SimpleConsumer};
+use ringmq::{
+    ConnectedClient, ConsumeFrom, Error, ErrorKind, Filter, GroupSpec, Queue, Received,
+    SimpleConsumer,
+};
 use ringmq_gateway_base::NAME;
+use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::invisible::{INVISIBLE, until_settled};
 use ringmq_gateway_base::users::Identity;
 use ringmq_schema::error::Status;
 use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
@@ -86,19 +91,45 @@ pub(crate) fn selected(rules: &Rules, filter: &str) -> Filter {
     place.and_then(|place| place.tag).map_or_else(Filter::all, Filter::tag)
 }
 
+/// The groups that have members at this gateway. Brokers list a member for a moment after it has left.
+#[derive(Default)]
+pub(crate) struct Members(Mutex<HashMap<String, Weak<()>>>);
+
+impl Members {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, Weak<()>>> {
+        self.0.lock().expect("nothing panics with it locked")
+    }
+
+    fn has(&self, group: &str) -> bool {
+        self.lock().get(group).is_some_and(|members| members.strong_count() > 0)
+    }
+
+    /// Adds a member until the result is dropped.
+    fn add(&self, group: String) -> Arc<()> {
+        let mut all = self.lock();
+        all.retain(|_, members| members.strong_count() > 0);
+        let membership = all.get(&group).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(group, Arc::downgrade(&membership));
+        membership
+    }
+}
+
 /// Takes messages from the group for as long as it exists.
 #[derive(Debug)]
-pub(crate) struct Feeder(AbortHandle);
+pub(crate) struct Feeder {
+    task: AbortHandle,
+    _membership: Option<Arc<()>>,
+}
 
 impl Feeder {
     pub(crate) fn new(task: AbortHandle) -> Feeder {
-        Feeder(task)
+        Feeder { task, _membership: None }
     }
 }
 
 impl Drop for Feeder {
     fn drop(&mut self) {
-        self.0.abort();
+        self.task.abort();
     }
 }
 
@@ -142,8 +173,10 @@ pub(crate) async fn subscribe(
         }
     }
     let consumer = Closing(consumer.from(ConsumeFrom::Last).build().await.map_err(refused)?);
+    let _membership = Some(mqtt.members.add(group));
     let (mqtt, mailbox) = (Arc::downgrade(mqtt), Arc::downgrade(mailbox));
-    Ok(Feeder(tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone(), begin)).abort_handle()))
+    let task = tokio::spawn(feed(mqtt, mailbox, consumer, wanted.clone(), begin)).abort_handle();
+    Ok(Feeder { task, _membership })
 }
 
 /// Continues the subscription of a session. The session goes on without it while its brokers are offline, or
@@ -169,7 +202,7 @@ pub(crate) async fn resume(
         drop((mqtt, identity, mailbox, tell));
         std::future::pending::<()>().await;
     });
-    let feeder = Feeder(task.abort_handle());
+    let feeder = Feeder::new(task.abort_handle());
     let _ = tokio::time::timeout(RESUMING, told).await;
     feeder
 }
@@ -200,7 +233,7 @@ async fn create(mqtt: &Mqtt, identity: &Identity, group: &str, qos: u8) -> Resul
 
 /// Returns the offsets before which a new member gets nothing.
 async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq::Result<Begin> {
-    // Before the note is read: a member with QoS 1 that joins afterwards is owed only later messages.
+    // Before the note and the members are read: a member that joins afterwards is owed only later messages.
     let ends = join_all(topics.iter().map(|topic| mqtt.admin.topic_stats(topic))).await;
     let settings = mqtt.admin.group_settings(group).await?;
     if settings.get(group).is_none_or(|settings| settings.note != NO_BACKLOG) {
@@ -209,7 +242,20 @@ async fn join(mqtt: &Mqtt, group: &str, topics: &[Arc<str>], qos: u8) -> ringmq:
     if qos > 0 {
         mqtt.admin.update_group(GroupSpec::new(group).note("")).await?;
     }
+    if may_have_members(mqtt, group).await {
+        return Ok(Begin::new());
+    }
     Ok(ends.into_iter().flatten().flatten().map(|of| (of.queue, of.max_offset)).collect())
+}
+
+async fn may_have_members(mqtt: &Mqtt, group: &str) -> bool {
+    if mqtt.members.has(group) {
+        return true;
+    }
+    let Ok(clients) = mqtt.admin.clients().await else { return true };
+    let is_other =
+        |it: &&ConnectedClient| it.through.is_none() && it.id.as_deref() != Some(mqtt.client.id());
+    clients.iter().filter(is_other).any(|client| client.belongs_to(group))
 }
 
 async fn feed(
@@ -238,12 +284,16 @@ async fn feed(
         let (Some(mqtt), Some(mailbox)) = (mqtt.upgrade(), mailbox.upgrade()) else { return };
         let mut unwanted = Vec::new();
         for one in received {
-            let is_old = begin.get(one.queue()).is_some_and(|begin| one.offset() < *begin);
-            let name = mqtt.name(one.record()).filter(|_| !is_old);
+            let name = mqtt.name(one.record());
             let Some(name) = name.filter(|name| names::matches(plain(&wanted.filter), name)) else {
                 unwanted.push(one.ack());
                 continue;
             };
+            if begin.get(one.queue()).is_some_and(|begin| one.offset() < *begin) {
+                mqtt.figures.drops.record(Protocol::Mqtt, DropReason::NoMember, 1, &wanted.filter);
+                unwanted.push(one.ack());
+                continue;
+            }
             let delivery = Arc::new(Delivery::read(one.record(), name));
             let (done, consumed) = oneshot::channel();
             let place = Arc::clone(&room).try_acquire_owned();

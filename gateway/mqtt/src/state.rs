@@ -50,6 +50,7 @@ pub struct Mqtt {
     pub(crate) retained: Store,
     pub(crate) sessions: Sessions,
     pub(crate) presences: Presences,
+    pub(crate) members: shared::Members,
     /// Clients that catch up at a time.
     pub(crate) catching_up: Semaphore,
     /// Memory of the readers' indexes.
@@ -94,6 +95,7 @@ impl Mqtt {
             retained: Store::default(),
             sessions: Sessions::new(id.clone()),
             presences: Presences::new(id),
+            members: shared::Members::default(),
             catching_up: Semaphore::new(config.mqtt_catching_up_max),
             index_bytes: Arc::default(),
             room: Room {
@@ -101,6 +103,7 @@ impl Mqtt {
                 bytes: config.mqtt_waiting_bytes_max,
                 subscriptions: config.mqtt_subscriptions_max,
                 unacknowledged: config.mqtt_unacknowledged_max,
+                lag_ms: config.mqtt_lag_max.as_millis() as u64,
             },
             next: AtomicU64::new(0),
             clients: Mutex::default(),
@@ -394,7 +397,7 @@ impl Mqtt {
                 self.filters_mut(|filters| filters.remove(filter, mailbox.number));
                 self.leave_readers(&self.rules.topics(filter));
             }
-            had
+            mailbox.remove_suspended(filter) || had
         };
         filters.iter().map(end).collect()
     }
@@ -468,7 +471,7 @@ impl Mqtt {
                 continue;
             }
             let delivery = delivery(record, name);
-            found.values().for_each(|mailbox| mailbox.offer(&delivery, &self.figures));
+            found.values().for_each(|mailbox| mailbox.offer(&delivery));
         }
     }
 
@@ -494,7 +497,7 @@ impl Mqtt {
     /// The first offset that a session may want in a queue of which it has had nothing.
     async fn first_wanted(&self, mailbox: &Mailbox, queue: &Queue) -> Option<u64> {
         let (mut offsets, mut times) = (Vec::new(), Vec::new());
-        for wanted in mailbox.subscriptions() {
+        for wanted in mailbox.subscriptions().into_iter().filter(|it| !it.is_suspended) {
             match wanted.start.of(queue) {
                 _ if !self.topics(&[wanted.filter]).contains(&queue.topic) => {}
                 Since::Offset(offset) => offsets.push(offset),
@@ -581,7 +584,7 @@ impl Mqtt {
         let Some(reader) = self.reader(&queue.topic) else {
             // The client has no subscription to the topic any more.
             return match mailbox.last_unfinished(queue) {
-                Some(last) => mailbox.catch_up(queue, read, next_offset, end.min(last + 1)),
+                Some(last) => _ = mailbox.catch_up(queue, read, next_offset, end.min(last + 1)),
                 None => mailbox.give_up(queue),
             };
         };
@@ -590,6 +593,12 @@ impl Mqtt {
         // bring what is there already.
         let unknown = if next_offset < end { end } else { 0 };
         let shared = next.get(queue).copied().unwrap_or(unknown);
-        mailbox.catch_up(queue, read, next_offset, shared);
+        let dropped = mailbox.catch_up(queue, read, next_offset, shared);
+        self.figures.drops.record(
+            Protocol::Mqtt,
+            DropReason::SlowClient,
+            dropped,
+            &mailbox.client(),
+        );
     }
 }

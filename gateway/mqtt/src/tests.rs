@@ -20,8 +20,6 @@ use mqtt_protocol_core::mqtt::result_code::{
 use mqtt_protocol_core::mqtt::{Connection, Version, role};
 use ringmq::Queue;
 use ringmq_gateway_base::Config;
-use ringmq_gateway_base::drops::Protocol;
-use ringmq_gateway_base::metrics::Figures;
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -541,7 +539,8 @@ fn delivery(offset: u64, publisher: Option<&str>) -> Arc<Delivery> {
 }
 
 fn mailbox(messages: usize) -> Arc<Mailbox> {
-    let room = Room { messages, bytes: 1 << 20, subscriptions: 2, unacknowledged: 1 };
+    let room =
+        Room { messages, bytes: 1 << 20, subscriptions: 2, unacknowledged: 1, lag_ms: 60_000 };
     Arc::new(Mailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), room))
 }
 
@@ -551,9 +550,9 @@ fn wanted(filter: &str, qos: u8, number: u32) -> Wanted {
 
 #[test]
 fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
-    let (mailbox, figures) = (mailbox(4), Figures::default());
+    let mailbox = mailbox(4);
     mailbox.subscribe(wanted("a/b", 1, 1)).unwrap();
-    (0..10).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
+    (0..10).for_each(|offset| mailbox.offer(&delivery(offset, None)));
     let taken = |count: usize| {
         let next = || mailbox.next(|_| true).map(|waiting| waiting.delivery.offset);
         std::iter::from_fn(next).take(count).collect::<Vec<_>>()
@@ -569,38 +568,53 @@ fn a_slow_client_gets_the_rest_from_the_log_once_and_in_order() {
     // The log has more than the shared reader has handed out.
     mailbox.catch_up(&queue, (8..12).map(|offset| delivery(offset, None)), 12, 10);
     assert_eq!((taken(4), mailbox.behind()), (vec![8, 9, 10, 11], None));
-    (10..14).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
+    (10..14).for_each(|offset| mailbox.offer(&delivery(offset, None)));
     assert_eq!(taken(4), [12, 13]);
-    assert_eq!(figures.drops.undelivered(Protocol::Mqtt), 0);
+}
+
+#[test]
+fn a_client_that_lags_too_long_loses_only_its_qos_0_messages() {
+    for (qos, dropped) in [(0, 2), (1, 0)] {
+        let room = Room { lag_ms: 0, ..mailbox(1).room };
+        let mailbox = Arc::new(Mailbox::new(0, "c", Ipv4Addr::LOCALHOST.into(), room));
+        mailbox.subscribe(wanted("a/b", qos, 1)).unwrap();
+        (0..3).for_each(|offset| mailbox.offer(&delivery(offset, None)));
+        mailbox.next(|_| true).unwrap();
+        let (queue, first) = mailbox.behind().unwrap();
+        let read = (first..3).map(|offset| delivery(offset, None));
+        assert_eq!(mailbox.catch_up(&queue, read, 3, 3), dropped);
+        assert_eq!(mailbox.next(|_| true).is_some(), qos > 0);
+    }
 }
 
 #[test]
 fn overlapping_subscriptions_give_one_copy_with_the_highest_quality() {
-    let (mailbox, figures) = (mailbox(1), Figures::default());
+    let mailbox = mailbox(1);
     mailbox.subscribe(wanted("a/+", 0, 1)).unwrap();
     mailbox.subscribe(wanted("a/#", 1, 2)).unwrap();
     let refusal = mailbox.subscribe(wanted("c", 1, 3)).unwrap_err();
     assert!(refusal.reason == Reason::QuotaExceeded && refusal.text.contains('2'), "{refusal}");
-    mailbox.offer(&delivery(0, None), &figures);
+    mailbox.offer(&delivery(0, None));
     let waiting = mailbox.next(|_| true).unwrap();
     assert_eq!((waiting.qos, waiting.numbers), (1, vec![1, 2]));
     assert!(mailbox.next(|_| true).is_none());
-    // What nobody promised is dropped while there is no room.
+    // QoS 0 messages are left in the log, too.
     assert!(mailbox.unsubscribe("a/#") && !mailbox.unsubscribe("a/#"));
-    (1..4).for_each(|offset| mailbox.offer(&delivery(offset, None), &figures));
-    assert_eq!((figures.drops.undelivered(Protocol::Mqtt), mailbox.behind()), (2, None));
-    // A client may leave out its own messages.
+    (1..4).for_each(|offset| mailbox.offer(&delivery(offset, None)));
     mailbox.next(|_| true).unwrap();
+    let (queue, offset) = mailbox.behind().unwrap();
+    assert_eq!(mailbox.catch_up(&queue, [delivery(offset, None)], 4, 4), 0);
+    assert_eq!(mailbox.next(|_| true).unwrap().delivery.offset, 2);
+    // A client may leave out its own messages.
     mailbox.subscribe(Wanted { no_local: true, ..wanted("a/+", 1, 1) }).unwrap();
-    mailbox.offer(&delivery(4, Some("c")), &figures);
+    mailbox.offer(&delivery(4, Some("c")));
     assert!(mailbox.next(|_| true).is_none());
-    mailbox.offer(&delivery(5, Some("d")), &figures);
+    mailbox.offer(&delivery(5, Some("d")));
     assert!(mailbox.next(|_| true).is_some());
 }
 
 #[test]
 fn a_session_continues_with_what_it_owes() {
-    let figures = Figures::default();
     let queue = Queue::new("mqtt", "a", 0);
     let shared = |next| HashMap::from([(queue.clone(), next)]);
     let place = |next, owed: &[u64]| {
@@ -610,7 +624,7 @@ fn a_session_continues_with_what_it_owes() {
     let first = mailbox(9);
     first.resume(&Places::new(), false);
     first.subscribe(wanted("a/b", 1, 1)).unwrap();
-    (10..16).for_each(|offset| first.offer(&delivery(offset, None), &figures));
+    (10..16).for_each(|offset| first.offer(&delivery(offset, None)));
     let mut sent: Vec<_> = (0..4).map(|_| first.next(|_| true).unwrap()).collect();
     // It acknowledges the first and the third of four. Two more wait.
     super::shared::finish(sent.remove(2).done);
@@ -624,7 +638,7 @@ fn a_session_continues_with_what_it_owes() {
     second.join(&shared(20));
     // Nothing is lost if it ends at once.
     assert_eq!(second.places("mqtt", &shared(20)), left);
-    second.offer(&delivery(20, None), &figures);
+    second.offer(&delivery(20, None));
     assert_eq!(second.behind(), Some((queue.clone(), 11)));
     let mut read: Vec<_> = (11..20).map(|offset| delivery(offset, None)).collect();
     // Nobody promised messages with quality of service 0 to a client that is away.
@@ -647,14 +661,14 @@ fn a_session_continues_with_what_it_owes() {
     third.subscribe(wanted("a/b", 1, 1)).unwrap();
     third.join(&shared(21));
     third.catch_up(&queue, [delivery(20, None)], 21, 21);
-    third.offer(&delivery(21, None), &figures);
+    third.offer(&delivery(21, None));
     let came = [third.next(|_| true).unwrap(), third.next(|_| true).unwrap()];
     assert_eq!(came.map(|one| one.is_repeat), [true, false]);
 }
 
 #[test]
 fn a_client_gets_no_kept_message_after_a_newer_one() {
-    let (mailbox, figures) = (mailbox(9), Figures::default());
+    let mailbox = mailbox(9);
     let kept = |offset| {
         let mut delivery = Arc::into_inner(delivery(offset, None)).unwrap();
         delivery.retain = true;
@@ -668,9 +682,9 @@ fn a_client_gets_no_kept_message_after_a_newer_one() {
     mailbox.begin_kept();
     push(0);
     // A message that was not kept replaces none.
-    mailbox.offer(&delivery(1, None), &figures);
+    mailbox.offer(&delivery(1, None));
     push(0);
-    mailbox.offer(&kept(2), &figures);
+    mailbox.offer(&kept(2));
     push(0);
     let expected = [(0, true), (1, false), (0, true), (2, false)].map(Some);
     assert_eq!([taken(), taken(), taken(), taken()], expected);
@@ -679,6 +693,6 @@ fn a_client_gets_no_kept_message_after_a_newer_one() {
     mailbox.end_kept();
     mailbox.subscribe(Wanted { as_published: true, ..wanted.clone() }).unwrap();
     push(2);
-    mailbox.offer(&kept(3), &figures);
+    mailbox.offer(&kept(3));
     assert_eq!([taken(), taken()], [(2, true), (3, true)].map(Some));
 }

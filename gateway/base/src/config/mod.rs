@@ -171,7 +171,7 @@ ringmq_service::settings! {
     /// Maximum length of an MQTT client ID
     mqtt_client_id_bytes_max: usize as Size = 256;
     /// Maximum number of subscriptions per MQTT client
-    mqtt_subscriptions_max: usize = 1_000;
+    mqtt_subscriptions_max: usize = 10_000;
     /// Maximum number of unacknowledged messages that an MQTT client may publish (Receive Maximum)
     mqtt_receive_max: u16 = 256;
     /// Maximum number of unacknowledged messages delivered to an MQTT client
@@ -181,6 +181,8 @@ ringmq_service::settings! {
     mqtt_waiting_max: usize = 1_000;
     /// Maximum total size of buffered and unacknowledged messages per MQTT client
     mqtt_waiting_bytes_max: usize as Size = 1 << 20;
+    /// Time that an MQTT subscriber may lag before its QoS 0 messages are dropped
+    mqtt_lag_max: Duration as Seconds = Duration::from_secs(30);
     /// Maximum number of lagging MQTT clients that catch up from the log concurrently
     mqtt_catching_up_max: usize = 64;
     /// Maximum memory for the index by which resumed MQTT sessions find the messages that they
