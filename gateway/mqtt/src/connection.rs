@@ -326,6 +326,7 @@ impl Client {
 
     /// Does everything else that needs no waiting. Returns how long messages wait for the user's quota.
     fn go_on(&mut self) -> Option<Duration> {
+        self.record_drops();
         let pause = self.send();
         let (_, mailbox) = self.joined.as_ref()?;
         if self.catching_up.is_none()
@@ -538,6 +539,13 @@ impl Client {
         self.session.stored(number, stored);
     }
 
+    fn record_drops(&mut self) {
+        if let count @ 1.. = self.session.take_dropped() {
+            let drops = &self.mqtt.figures.drops;
+            drops.record(Protocol::Mqtt, DropReason::Rejected, count, &self.visitor.address);
+        }
+    }
+
     /// Forgets the client or hands its session over, and publishes its will.
     async fn leave(mut self) {
         // Nobody would finish them, and they hold locks of the session.
@@ -554,6 +562,7 @@ impl Client {
         while let Some((number, stored)) = self.storing.next().await {
             self.stored(number, stored);
         }
+        self.record_drops();
         let delay = |delay| keeper.as_ref().map_or(0, |keeper| keeper.will_delay(delay));
         if let Some(presence) = self.presence {
             // A will may wait for days, and holds no place of a connection meanwhile.

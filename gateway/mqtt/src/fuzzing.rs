@@ -9,7 +9,9 @@ use ringmq_gateway_base::Config;
 
 /// Serves a client of MQTT, and converts its messages.
 pub fn read_mqtt(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
-    let mut conversation = Conversation::new(&Config::default(), &[]);
+    // A dropped message would leave no error.
+    let config = Config { mqtt_drop_rejected: false, ..Config::default() };
+    let mut conversation = Conversation::new(&config, &[]);
     bytes.chunks(piece_bytes).try_for_each(|piece| conversation.hear(piece))
 }
 

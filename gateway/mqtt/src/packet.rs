@@ -34,6 +34,8 @@ pub(crate) struct Refusal {
     pub(crate) text: String,
     /// The same request may succeed later.
     pub(crate) is_temporary: bool,
+    /// The gateway itself rejects the request, until its settings or the ACLs change.
+    pub(crate) is_permanent: bool,
 }
 
 impl From<Rejected> for Refusal {
@@ -52,12 +54,16 @@ impl From<Rejected> for Refusal {
 impl Refusal {
     pub(crate) fn new(reason: Reason, text: impl Into<String>) -> Refusal {
         let is_temporary = matches!(reason, Reason::Busy | Reason::Unavailable);
-        Refusal { reason, text: text.into(), is_temporary }
+        Refusal { reason, text: text.into(), is_temporary, is_permanent: false }
+    }
+
+    pub(crate) fn permanent(reason: Reason, text: impl Into<String>) -> Refusal {
+        Refusal { is_permanent: true, ..Refusal::new(reason, text) }
     }
 
     /// For an error of the cluster.
     pub(crate) fn of(reason: Reason, error: &ringmq::Error) -> Refusal {
-        Refusal { reason, text: error.to_string(), is_temporary: error.is_retryable() }
+        Refusal { is_temporary: error.is_retryable(), ..Refusal::new(reason, error.to_string()) }
     }
 
     /// The cluster takes no more messages at the moment.

@@ -16,7 +16,7 @@ use ringmq_gateway_base::users::Identity;
 use std::sync::Arc;
 
 fn refusal(refused: Refused) -> Refusal {
-    Refusal::new(Reason::NotAuthorized, refused.to_string())
+    Refusal::permanent(Reason::NotAuthorized, refused.to_string())
 }
 
 /// Judges an MQTT topic or a filter, whose messages are in these topics.

@@ -14,6 +14,7 @@ use futures_util::stream::{self, StreamExt};
 use ringmq::gateway::Fence;
 use ringmq::{ErrorKind, Message, MessageId, Producer};
 use ringmq_gateway_base::MqttOrder;
+use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::users::Identity;
 use std::fmt::Display;
@@ -82,7 +83,7 @@ fn message(mqtt: &Mqtt, user: &str, client: &str, publish: Publish) -> Result<Me
     let name = publish.name.clone();
     let place = mqtt.rules.place(&name).ok_or_else(|| {
         let text = format!("no mapping from MQTT topic {name} to a topic: see mqtt_topics");
-        Refusal::new(Reason::BadName, text)
+        Refusal::permanent(Reason::BadName, text)
     })?;
     let message = messages::stored(publish, &place, client, now_ms())?;
     Ok(match mqtt.config.mqtt_order {
@@ -193,6 +194,7 @@ pub(crate) async fn will(
     let count = if published.is_ok() { &figures.mqtt_in } else { &figures.mqtt_refused };
     count.fetch_add(1, Relaxed);
     if let Err(refusal) = published {
+        figures.drops.record(Protocol::Mqtt, DropReason::Rejected, 1, &client);
         let fate = if mqtt.is_stopping() { "is left to the next gateway" } else { "is lost" };
         tracing::warn!(client, %refusal, "the will of an MQTT client {fate}");
     }

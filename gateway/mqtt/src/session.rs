@@ -6,7 +6,7 @@
 //! - messages are acknowledged in the order in which they came, each after it is stored;
 //! - with quality of service 2, both sides forget a packet id step by step, and each step is noted where
 //!   other gateways find it ([`Step`]) before the client hears of it;
-//! - what the gateway does not have yet is refused, and never accepted and dropped.
+//! - a rejected message of which its client is not told is counted ([`Session::take_dropped`]).
 
 use super::messages;
 use super::names::{self, NameLimits};
@@ -37,6 +37,8 @@ pub(crate) struct Limits {
     pub(crate) client_id_bytes: usize,
     /// Messages with the retain flag are delivered, and not kept.
     pub(crate) forgets_retained: bool,
+    /// A client without reason codes gets an acknowledgement for a message that is rejected permanently.
+    pub(crate) drops_rejected: bool,
 }
 
 impl Limits {
@@ -51,6 +53,7 @@ impl Limits {
             unacknowledged_bytes: config.mqtt_waiting_bytes_max,
             client_id_bytes: config.mqtt_client_id_bytes_max,
             forgets_retained: config.mqtt_forget_retained,
+            drops_rejected: config.mqtt_drop_rejected,
         }
     }
 }
@@ -132,6 +135,7 @@ pub(crate) struct Session {
     storing_bytes: usize,
     /// Number of the first message that is being stored.
     first: u64,
+    dropped: u64,
     /// By packet id, the messages that the client has not acknowledged: their bytes, and who waits for it.
     unacknowledged: HashMap<u16, (usize, Option<Done>)>,
     unacknowledged_bytes: usize,
@@ -154,6 +158,7 @@ impl Session {
             storing: VecDeque::new(),
             storing_bytes: 0,
             first: 0,
+            dropped: 0,
             unacknowledged: HashMap::new(),
             unacknowledged_bytes: 0,
             will: None,
@@ -305,11 +310,14 @@ impl Session {
     }
 
     fn check_name(&self, name: &str) -> Result<(), Refusal> {
-        let bad = |text| Refusal::new(Reason::BadName, text);
+        // A name that is not merely too long violates the protocol.
+        let is_valid = || !name.is_empty() && names::is_text(name) && names::is_exact(name);
+        let bad =
+            |text| Refusal { is_permanent: is_valid(), ..Refusal::new(Reason::BadName, text) };
         self.limits.names.check_name(name).map_err(bad)?;
         if names::is_reserved(name) && !names::is_bridge_state(name) {
             let text = "topics that begin with $ belong to the server";
-            return Err(Refusal::new(Reason::NotAuthorized, text));
+            return Err(Refusal::permanent(Reason::NotAuthorized, text));
         }
         Ok(())
     }
@@ -399,6 +407,17 @@ impl Session {
         refusal.reason == Reason::Busy || !self.wire.is_5()
     }
 
+    /// A client that was disconnected for this would resend the message for ever, and never get to its later
+    /// ones. MQTT 3.1.1 allows an acknowledgement instead (3.3.5-2).
+    fn acknowledges_despite(&self, refusal: &Refusal) -> bool {
+        refusal.is_permanent && self.limits.drops_rejected && !self.wire.is_5()
+    }
+
+    /// How many messages were rejected since the last call, without the client being told.
+    pub(crate) fn take_dropped(&mut self) -> u64 {
+        std::mem::take(&mut self.dropped)
+    }
+
     /// Whether the client waits for a response to the message with this number.
     pub(crate) fn is_awaited(&self, number: u64) -> bool {
         let at = number.checked_sub(self.first);
@@ -415,12 +434,16 @@ impl Session {
             let Some(Storing { id, qos, bytes, ended }) = self.storing.pop_front() else { break };
             self.first += 1;
             self.storing_bytes -= bytes;
-            let (Some(id), Some(ended)) = (id, ended) else { continue };
-            if let Err(refusal) = &ended
-                && self.is_ended_by(refusal)
-            {
-                self.end(refusal.clone());
+            let Some(mut ended) = ended else { continue };
+            if let Err(refusal) = &ended {
+                if id.is_none() || self.acknowledges_despite(refusal) {
+                    self.dropped += 1;
+                    ended = Ok(());
+                } else if self.is_ended_by(refusal) {
+                    self.end(refusal.clone());
+                }
             }
+            let Some(id) = id else { continue };
             if qos > 1 {
                 match &ended {
                     Ok(()) => self.incoming.insert(id, Incoming::Stored),

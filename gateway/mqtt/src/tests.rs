@@ -188,6 +188,20 @@ fn clients_hear_that_a_message_is_refused() {
 }
 
 #[test]
+fn a_client_without_reason_codes_gets_past_a_permanently_rejected_message() {
+    for mqtt_drop_rejected in [true, false] {
+        for (name, qos) in [("$aws/x", Qos::AtLeastOnce), (&*"a/".repeat(40), Qos::ExactlyOnce)] {
+            let config = Config { mqtt_drop_rejected, ..Config::default() };
+            let mut pair = Pair::connected(Version::V3_1_1, &config);
+            assert_eq!(pair.publish(name, qos, false), None);
+            assert_eq!(pair.read().len(), usize::from(mqtt_drop_rejected));
+            assert_eq!(pair.session.take_dropped(), u64::from(mqtt_drop_rejected));
+            assert_eq!(pair.session.is_over(), !mqtt_drop_rejected);
+        }
+    }
+}
+
+#[test]
 fn each_step_of_quality_of_service_2_waits_until_it_is_noted() {
     for version in [Version::V3_1_1, Version::V5_0] {
         let mut pair = Pair::connected(version, &Config::default());

@@ -203,6 +203,9 @@ ringmq_service::settings! {
     mqtt_retained_max: usize = 1_000_000;
     /// Maximum size of a retained MQTT message
     mqtt_retained_bytes_max: usize as Size = 4 << 20;
+    /// Acknowledge and drop a message of an MQTT 3.1 or 3.1.1 client that is denied or can never be
+    /// stored; false closes the connection instead
+    mqtt_drop_rejected: bool = true;
     /// Deliver MQTT messages that have the retain flag, but do not retain them
     mqtt_forget_retained: bool = false;
     /// Maximum size of an AMQP frame
