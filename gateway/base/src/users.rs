@@ -10,7 +10,7 @@ use ringmq::gateway::{acting_for_mqtt, any_type};
 use ringmq::{Admin, Client, GroupAccess, Producer, ProducerBuilder, Result};
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
@@ -25,6 +25,8 @@ pub struct Agent {
     pub untyped: Producer,
     /// Waits for longer, and stores each message once.
     patient: OnceCell<Producer>,
+    /// The same for each mapping in `mqtt_topics`.
+    by_mapping: OnceLock<Box<[OnceCell<Producer>]>>,
     /// Begins transactions of AMQP clients.
     pub transactional: OnceCell<Producer>,
     groups: Mutex<HashMap<Arc<str>, GroupAccess>>,
@@ -44,6 +46,7 @@ impl Agent {
             producer,
             untyped,
             patient,
+            by_mapping: OnceLock::new(),
             transactional,
             groups,
         }))
@@ -51,11 +54,23 @@ impl Agent {
 
     /// The producer for clients that do not send again by themselves.
     pub async fn patient(&self, config: &Config) -> Result<&Producer> {
-        let build = || {
-            let builder = self.ordered(NAME, config).timeout(config.mqtt_send_timeout);
-            Box::pin(builder.idempotent(true).build())
-        };
-        self.patient.get_or_try_init(build).await
+        self.patient.get_or_try_init(|| Box::pin(self.build_patient(config))).await
+    }
+
+    /// Such a producer for one of `count` mappings of MQTT topics. A topic that is throttled or offline fills
+    /// only the buffer of its own.
+    pub async fn for_mapping(
+        &self,
+        index: usize,
+        count: usize,
+        config: &Config,
+    ) -> Result<&Producer> {
+        let all = self.by_mapping.get_or_init(|| (0..count).map(|_| OnceCell::new()).collect());
+        all[index].get_or_try_init(|| Box::pin(self.build_patient(config))).await
+    }
+
+    async fn build_patient(&self, config: &Config) -> Result<Producer> {
+        self.ordered(NAME, config).timeout(config.mqtt_send_timeout).idempotent(true).build().await
     }
 
     /// Begins a producer for MQTT or AMQP, whose clients expect an order across a topic.

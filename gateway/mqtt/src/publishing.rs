@@ -119,7 +119,12 @@ pub(crate) async fn take(
         Ok(None)
     };
     let mut message = message(mqtt, &identity.user, client, publish)?;
-    let producer = identity.agent.patient(&mqtt.config).await.map_err(refused)?;
+    let rule = mqtt.rules.index(message.topic());
+    let producer = identity
+        .agent
+        .for_mapping(rule, mqtt.rules.count(), &mqtt.config)
+        .await
+        .map_err(refused)?;
     if let Some((keeper, id)) = &once {
         if is_repeat && is_stored(mqtt, producer, keeper, &message, *id).boxed().await? {
             return Ok((ready(Ok(())).boxed(), turn));

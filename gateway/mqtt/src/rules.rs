@@ -75,6 +75,16 @@ impl Rules {
         Ok(Rules(rules))
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The index of the rule with this topic. The last one needs no comparison.
+    pub(crate) fn index(&self, topic: &str) -> usize {
+        let others = self.0.iter().take(self.0.len().saturating_sub(1));
+        others.take_while(|rule| *rule.topic != *topic).count()
+    }
+
     /// The states of bridges belong to the pattern `#`, although it matches no reserved name.
     fn for_bridge_state(&self, name: &str) -> Option<&Rule> {
         self.0.last().filter(|rule| rule.pattern == "#" && names::is_bridge_state(name))
