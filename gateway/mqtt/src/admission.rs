@@ -1,6 +1,6 @@
 //! Lets clients in: who each is, and which session it has.
 //!
-//! Invariant: a client that gives up meanwhile leaves nothing behind.
+//! Invariant: a client that gives up meanwhile leaves nothing behind, and cancels no will.
 
 use super::Mqtt;
 use super::client_ids::Presence;
@@ -44,7 +44,7 @@ impl Drop for Guest {
         self.mqtt.leave(&self.identity.user, &self.mailbox);
         // Without a runtime, the process ends.
         if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(Arc::clone(&self.presence).leave(Arc::clone(&self.mqtt), None));
+            runtime.spawn(Arc::clone(&self.presence).withdraw(Arc::clone(&self.mqtt)));
         }
     }
 }
@@ -85,6 +85,7 @@ pub(crate) async fn admit(
     let (identity, mailbox, presence) =
         (identity.clone(), Arc::clone(mailbox), Arc::clone(presence));
     let welcome = Welcome { assigned, is_present: opened.is_present, expiry: opened.expiry };
+    presence.admit();
     opened.serve();
     guest.is_served = true;
     Ok(Admitted { identity, login, mailbox, presence, listed, opened, welcome })

@@ -567,7 +567,14 @@ impl Client {
         if let Some(presence) = self.presence {
             // A will may wait for days, and holds no place of a connection meanwhile.
             let delay = self.session.will_delay().map(delay);
-            tokio::spawn(presence.leave(Arc::clone(&mqtt), delay));
+            let is_shutdown =
+                self.session.ended().is_some_and(|it| it.reason == Reason::ShuttingDown);
+            match delay {
+                Some(delay) if is_shutdown => {
+                    tokio::spawn(presence.hand_over(Arc::clone(&mqtt), delay))
+                }
+                _ => tokio::spawn(presence.leave(Arc::clone(&mqtt), delay)),
+            };
         }
         if let Some(keeper) = &keeper {
             mqtt.sessions.leave(&mqtt, keeper).await;

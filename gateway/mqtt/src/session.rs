@@ -541,10 +541,6 @@ impl Session {
         if self.is_over() {
             return;
         }
-        if refusal.reason == Reason::ShuttingDown {
-            // The client is not lost: it connects again, perhaps to another gateway.
-            self.will = None;
-        }
         self.wire.disconnect(&refusal);
         self.ended = Some(refusal);
     }

@@ -337,10 +337,10 @@ fn a_will_is_published_unless_the_client_takes_leave() {
     let mut pair = connected();
     pair.send(v3_1_1::Disconnect::builder().build());
     assert!(pair.session.is_over() && pair.session.will_delay().is_none());
-    // The client connects again, and is not gone.
+    // The client may never connect again.
     let mut pair = connected();
     pair.session.end(Refusal::new(Reason::ShuttingDown, "the gateway stops"));
-    assert!(pair.session.will_delay().is_none());
+    assert_eq!(pair.session.will_delay(), Some(0));
     // Nobody was let in.
     let mut pair = Pair::new(Version::V3_1_1, &Config::default());
     pair.send(connect());

@@ -209,7 +209,7 @@ fn a_lost_client_leaves_its_will_and_a_newer_connection_takes_over() {
         site.gateway().metric("ringmq_gateway_connections") == 1.0
             && site.gateway().metric("ringmq_gateway_mqtt_messages_in_total") == 2.0
     });
-    // A gateway that stops says so, and publishes no wills.
+    // A gateway that stops says so.
     assert_eq!(site.gateways.remove(0).terminate(), Some(0));
     let Some(Packet::V5_0Disconnect(disconnect)) = second.read() else { panic!("a DISCONNECT") };
     assert_eq!(disconnect.reason_code().unwrap() as u8, 0x8b);

@@ -230,6 +230,7 @@ fn other_gateways_publish_the_wills_of_one_that_was_killed() {
     let told = device(&stopped, "told", 0);
     assert_eq!(stopped.terminate(), Some(0));
     assert_eq!(reason(told), 0x8b);
+    assert_eq!(next(&mut watcher), "told gone");
     let lost = [("back", 0), ("lost", 0), ("patient", 1)];
     let _lost = lost.map(|(client, delay)| device(&killed, client, delay));
     killed.kill();
@@ -249,6 +250,52 @@ fn other_gateways_publish_the_wills_of_one_that_was_killed() {
         again.metric("ringmq_gateway_mqtt_messages_in_total") == 1.0
     });
     end([again], site);
+}
+
+#[test]
+fn after_a_restart_of_their_gateway_only_clients_that_stay_offline_leave_a_will() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [mut stopped] = gateways(&site, &[]);
+    let _devices = ["back", "lost"].map(|client| device(&stopped, client, 0));
+    stopped.ask_to_stop();
+    eventually("it has stopped", || stopped.has_left());
+    assert!(!stopped.log().contains("compacted topic"), "{}", stopped.log());
+    // This one would wait for an hour.
+    let patient = gateway(&site.namesrv(), &["--mqtt-checkpoint-interval=15m"]);
+    let mut watcher = watcher(&patient);
+    device(&patient, "back", 0).leave();
+    expect_no_will(&mut watcher, "back");
+    let quick = gateway(&site.namesrv(), &[QUICK]);
+    assert_eq!(next(&mut watcher), "lost gone");
+    expect_no_will(&mut watcher, "back");
+    end([patient, quick], site);
+}
+
+#[test]
+fn a_refused_connect_cancels_no_will() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = site(&folder).keeping_ports();
+    let [first, second] =
+        &gateways(&site, &["--mqtt-checkpoint-interval=1s", "--mqtt-send-timeout=2s"]);
+    let mut watcher = watcher(first);
+    let lost = [("same", first), ("other", second)]
+        .map(|(client, next)| (device(first, client, 1), client, next));
+    site.kill(0);
+    std::thread::scope(|scope| {
+        for (device, client, gateway) in lost {
+            drop(device);
+            let address = address(gateway);
+            scope.spawn(move || {
+                assert_eq!(Mqtt::open(address, Version::V5_0).resume(client, false), None)
+            });
+        }
+    });
+    site.restart(0);
+    let mut wills = BTreeSet::from(["same gone", "other gone"]);
+    while !wills.is_empty() {
+        wills.remove(&*next(&mut watcher));
+    }
 }
 
 #[test]

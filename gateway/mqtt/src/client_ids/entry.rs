@@ -36,6 +36,9 @@ pub(super) struct Entry {
     /// The connection has ended, and its will waits until this time, in ms since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) due_ms: Option<u64>,
+    /// The gateway ended the connection in order to stop, so any return of the client cancels the will.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_handed_over: bool,
     /// An earlier holder that did not answer. It must not publish its will any more.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) settled: Option<String>,

@@ -8,7 +8,8 @@
 //!   does that, or the newer connection if that gateway does not answer;
 //! - a will that the newer connection cannot wait for is dropped: it would contradict what that one
 //!   publishes. So while the table cannot tell whether the client is back, its will waits;
-//! - other gateways publish the wills of a gateway that died (`watch.rs`);
+//! - other gateways publish the wills of a gateway that died or stopped (`watch.rs`);
+//! - a connection that is not admitted inherits the will that its claim has cancelled;
 //! - clients are let in without the table, too. Their records are written when it is back.
 
 mod entry;
@@ -73,9 +74,18 @@ struct State {
     is_dirty: bool,
     /// The connection at this gateway that it has replaced.
     replaced: Weak<Presence>,
+    /// Until the client is admitted: the record of its previous connection, or an empty one.
+    displaced: Option<Box<Entry>>,
 }
 
 impl State {
+    /// Notes whose will the claim cancels, unless the client is admitted already.
+    fn displace(&mut self, entry: Option<Entry>) {
+        if let Some(displaced) = &mut self.displaced {
+            **displaced = entry.unwrap_or_default();
+        }
+    }
+
     /// The client is let in before its record is written.
     fn mark_late(&mut self) {
         self.known.is_late = true;
@@ -120,12 +130,19 @@ impl Presences {
         let key = entry::key(&identity.user, mailbox.client()).into();
         let record = Entry { will, since_ms: Some(now_ms()), ..Entry::default() };
         let presence = self.presence(key, Arc::downgrade(mailbox), record);
+        presence.state().displaced = Some(Box::default());
         if let Some(earlier) = self.held().insert(Arc::clone(&presence.key), Arc::clone(&presence))
         {
             earlier.update(|known| {
                 (known.fate, known.is_replaced_here) = (known.fate.max(Fate::Replaced), true);
             });
-            presence.state().replaced = Arc::downgrade(&earlier);
+            let previous = {
+                let state = earlier.state();
+                state.displaced.as_deref().or(state.record.as_ref()).cloned()
+            };
+            let mut state = presence.state();
+            state.displace(previous);
+            state.replaced = Arc::downgrade(&earlier);
         }
         presence
     }
@@ -134,7 +151,7 @@ impl Presences {
         let holder = format!("{}/{}", self.gateway, self.next.fetch_add(1, Relaxed));
         let known = Knowledge { since_ms: record.since_ms, ..Knowledge::default() };
         let record = Some(Entry { holder: holder.clone(), ..record });
-        let state = Mutex::new(State { known, record, is_dirty: true, replaced: Weak::new() });
+        let state = Mutex::new(State { known, record, is_dirty: true, ..State::default() });
         Arc::new(Presence { key, holder, mailbox, state, changed: Notify::new() })
     }
 
@@ -147,6 +164,13 @@ impl Presences {
         value: Option<&Bytes>,
     ) {
         let Some(presence) = mqtt.presences.held().get(key).cloned() else { return };
+        let is_here = |entry: &Entry| entry.gateway() == mqtt.presences.gateway;
+        // The claim may be that of an earlier attempt of the client.
+        if let Some(before) = before.and_then(Entry::read).filter(|it| !is_here(it))
+            && value.and_then(Entry::read).is_some_and(|it| is_here(&it) && it.due_ms.is_none())
+        {
+            presence.state().displace(Some(before));
+        }
         let is_hidden = presence.update(|known| {
             if known.claimed.is_none() {
                 known.earlier = before.and_then(Entry::read);
@@ -321,7 +345,9 @@ impl Presence {
         self.until(PATIENCE, |known| !known.waits() || known.fate != Fate::Held).await;
         let Some(earlier) = self.state().known.earlier.take() else { return };
         let is_here = earlier.gateway() == all.gateway;
-        let Entry { holder, will: Some(will), due_ms, .. } = earlier else { return };
+        let Entry { holder, will: Some(will), due_ms, is_handed_over: false, .. } = earlier else {
+            return;
+        };
         if due_ms.is_none() {
             if is_here {
                 // It is slow, and does it itself.
@@ -356,6 +382,61 @@ impl Presence {
     fn write_soon(self: &Arc<Self>, mqtt: &Arc<Mqtt>) {
         let (mqtt, presence) = (Arc::clone(mqtt), Arc::clone(self));
         tokio::spawn(async move { mqtt.presences.write(&presence).await });
+    }
+
+    /// The client is admitted, so the will of its previous connection is void.
+    pub(crate) fn admit(&self) {
+        self.state().displaced = None;
+    }
+
+    /// The client was refused, or gave up. The will of its previous connection is due after all.
+    pub(crate) async fn withdraw(self: Arc<Self>, mqtt: Arc<Mqtt>) {
+        let all = &mqtt.presences;
+        let was_deferred = {
+            let mut state = self.state();
+            state.is_dirty = false;
+            state.mark_late();
+            state.record.iter_mut().for_each(|record| record.will = None);
+            std::mem::take(&mut state.known.is_deferred)
+        };
+        if !was_deferred {
+            // A claim that is still in flight cancels a will at another gateway.
+            all.catch_up(&self, mqtt.config.mqtt_checkpoint_interval).await;
+            self.until(PATIENCE, |known| known.claimed.is_some() || known.fate != Fate::Held).await;
+        }
+        if self.inherit_displaced() {
+            all.write(&self).await;
+            self.wait(&mqtt).await;
+        } else if was_deferred || self.fate() == Fate::Settled {
+            all.forget(&self);
+        } else {
+            self.end(&mqtt).await;
+        }
+    }
+
+    /// Puts the displaced will into the record. Returns whether there is one, and the client is not back.
+    fn inherit_displaced(&self) -> bool {
+        let State { displaced, record, known, .. } = &mut *self.state();
+        let displaced = displaced.take_if(|_| known.fate == Fate::Held).map(|entry| *entry);
+        let (Some(Entry { will: Some(will), due_ms, .. }), Some(record)) = (displaced, record)
+        else {
+            return false;
+        };
+        record.due_ms = due_ms.or(Some(now_ms() + u64::from(will.delay) * 1_000));
+        record.will = Some(will);
+        true
+    }
+
+    /// The gateway stops. Another one publishes the will when it misses the heartbeats, unless the client is back.
+    pub(crate) async fn hand_over(self: Arc<Self>, mqtt: Arc<Mqtt>, delay: u32) {
+        if self.fate() != Fate::Held {
+            return self.leave(mqtt, None).await;
+        }
+        if let Some(record) = &mut self.state().record {
+            record.due_ms = Some(now_ms() + u64::from(delay) * 1_000);
+            record.is_handed_over = true;
+        }
+        mqtt.presences.write(&self).await;
     }
 
     /// The connection has ended. `delay`: seconds until its will is published; `None`: it is not.
