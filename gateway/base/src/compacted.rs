@@ -17,8 +17,8 @@ use super::seek::{Seek, seek};
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, try_join_all};
 use ringmq::{
-    Admin, Client, ConsumeFrom, Filter, Flush, Message, Producer, PullConsumer, Queue, Record,
-    Result, SeekTo,
+    Admin, Client, ConsumeFrom, ErrorKind, Filter, Flush, Message, Producer, PullConsumer, Queue,
+    Record, Result, SeekTo,
 };
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -517,6 +517,8 @@ async fn read<T: Value>(table: &Weak<Table<T>>, consumer: &mut PullConsumer) {
         let Some(table) = table.upgrade() else { return };
         match polled {
             Ok(records) => table.take(&records, consumer.positions()),
+            // The gateway is stopping.
+            Err(error) if error.kind() == ErrorKind::Closed => return,
             Err(error) => {
                 tracing::warn!(%error, topic = %table.topic, "a compacted topic cannot be read");
                 drop(table);
