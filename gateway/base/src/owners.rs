@@ -2,7 +2,7 @@
 //! gateway, which has to apply the user's quota and limit itself.
 //!
 //! Invariants:
-//! - such a message passes [`Accounts::charge`], and names its owner;
+//! - such a message passes [`Accounts::charge`] or [`Accounts::check_stored`], and names its owner;
 //! - it ends only by a deletion that a broker has reported ([`Accounts::has_ended`],
 //!   [`Accounts::was_deleted`]). An unknown user or topic is not a deleted one.
 
@@ -26,6 +26,11 @@ pub struct Owner {
 }
 
 impl Owner {
+    /// Makes a message count towards this owner's stored bytes.
+    pub fn mark(&self, message: Message) -> Message {
+        message.property(OWNER, format!("{}/{}", self.user, self.stamp))
+    }
+
     /// The owner that was charged for a record.
     pub fn of(record: &Record) -> Option<Owner> {
         let (user, stamp) = record.property(OWNER)?.split_once('/')?;
@@ -46,7 +51,32 @@ pub struct OverLimit {
     option: &'static str,
 }
 
+impl OverLimit {
+    fn new(user: &str, limit: String, topic: &str, option: &'static str) -> OverLimit {
+        OverLimit { user: user.to_owned(), limit, topic: topic.to_owned(), option }
+    }
+}
+
 impl Accounts {
+    /// Fails if a user who has `stored_bytes` in a topic may store no more.
+    pub fn check_stored(
+        &self,
+        user: &str,
+        stored_bytes: u64,
+        topic: &str,
+    ) -> Result<(), OverLimit> {
+        let most = self.user(user).map_or(0, |user| user.limits.stored_bytes);
+        if most > 0 && stored_bytes >= most {
+            return Err(OverLimit::new(
+                user,
+                format!("{most} stored bytes"),
+                topic,
+                "--max-stored-bytes",
+            ));
+        }
+        Ok(())
+    }
+
     /// Charges a message to a user who has `stored_bytes` in its topic, and names the user as its owner.
     /// Waits for the user's quota. A message that begins within the limit is accepted whole.
     pub async fn charge(
@@ -56,19 +86,10 @@ impl Accounts {
         message: Message,
     ) -> Result<Message, OverLimit> {
         let Some(owner) = self.owner(user) else { return Ok(message) };
-        let over = |limit, option| OverLimit {
-            user: user.to_owned(),
-            limit,
-            topic: message.topic().to_owned(),
-            option,
-        };
         let begun = Instant::now();
         // The user's limits may change during the wait.
         while let Some(current) = self.user(user) {
-            let most = current.limits.stored_bytes;
-            if most > 0 && stored_bytes >= most {
-                return Err(over(format!("{most} stored bytes"), "--max-stored-bytes"));
-            }
+            self.check_stored(user, stored_bytes, message.topic())?;
             let usage = self.usages.of(&owner.user, current.quotas);
             let Some(pause_ms) = usage.sent.pause_ms(now_us()) else {
                 usage.sent.take(ringmq::gateway::estimated_bytes(&message), now_us());
@@ -76,11 +97,11 @@ impl Accounts {
             };
             if begun.elapsed() >= QUOTA_WAIT {
                 let limit = format!("{} bytes a second", current.quotas.bytes_in);
-                return Err(over(limit, "--max-bytes-in"));
+                return Err(OverLimit::new(user, limit, message.topic(), "--max-bytes-in"));
             }
             tokio::time::sleep(Duration::from_millis(pause_ms.into())).await;
         }
-        Ok(message.property(OWNER, format!("{user}/{}", owner.stamp)))
+        Ok(owner.mark(message))
     }
 }
 

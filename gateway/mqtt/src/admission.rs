@@ -74,7 +74,8 @@ pub(crate) async fn admit(
     let will = connect.will.take().map(|will| (will, delay));
     let client = assigned.as_ref().unwrap_or(&connect.client);
     let mailbox = mqtt.join(&identity.user, client, address, connect.receive_max);
-    let presence = mqtt.presences.join(&identity, &mailbox, will);
+    let owner = mqtt.accounts.owner(&identity.user).map(|owner| owner.stamp);
+    let presence = mqtt.presences.join(&identity, &mailbox, will, owner);
     let mut guest = Guest { mqtt, identity, mailbox, presence, is_served: false };
     let Guest { mqtt, identity, mailbox, presence, .. } = &guest;
     // Together, because each may wait for a gateway that died.

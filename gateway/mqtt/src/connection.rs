@@ -594,7 +594,10 @@ async fn subscribe(
     for wanted in filters {
         let subscribed = async {
             let mut wanted = wanted?;
-            mailbox.check_limit(&wanted.filter)?;
+            let is_new = mailbox.check_limit(&wanted.filter)?;
+            if let Some(keeper) = keeper.as_ref().filter(|_| is_new) {
+                sessions::check_limit(&mqtt, &keeper.table, &identity.user)?;
+            }
             permissions::check_filter(&mqtt, (&identity, mailbox.client()), &wanted.filter).await?;
             let (start, _reading) = Mqtt::start(&mqtt, &mailbox, &wanted.filter, asked).await?;
             wanted.start = start;

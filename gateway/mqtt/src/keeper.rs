@@ -15,10 +15,12 @@ use super::qos2::{self, Once};
 use super::record::{Places, Stored};
 use super::session::Step;
 use super::shared::{self, Done};
-use ringmq::MessageId;
 use ringmq::gateway::Fence;
+use ringmq::{Message, MessageId};
 use ringmq_gateway_base::compacted::Table;
+use ringmq_gateway_base::owners::Owner;
 use ringmq_gateway_base::time::now_ms;
+use ringmq_schema::names::MQTT_SESSION_TOPIC;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -72,6 +74,7 @@ pub(crate) struct Keeper {
     pub(crate) holder: String,
     pub(crate) table: Arc<Table>,
     pub(crate) mailbox: Arc<Mailbox>,
+    owner: Option<Owner>,
     state: Mutex<State>,
     /// Messages with quality of service 2 that the client has received, and those of them that a durable
     /// record has. Locked while a message leaves the mailbox for `once`, and while both are read.
@@ -90,6 +93,7 @@ impl Keeper {
         holder: String,
         table: Arc<Table>,
         mailbox: Arc<Mailbox>,
+        owner: Option<Owner>,
     ) -> Keeper {
         let (state, received, wanted, saved) = Default::default();
         Keeper {
@@ -97,6 +101,7 @@ impl Keeper {
             holder,
             table,
             mailbox,
+            owner,
             state,
             received,
             wanted,
@@ -235,6 +240,7 @@ impl Keeper {
             after: None,
             at_ms: now_ms(),
             expiry: state.expiry,
+            owner: self.owner.as_ref().map(|owner| owner.stamp),
             name: state.name.clone(),
             checkpoint,
             subscriptions,
@@ -247,7 +253,11 @@ impl Keeper {
     /// Writes a record. Fails with [`Reason::TakenOver`] if it does not count.
     pub(crate) async fn write(&self, stored: &Stored) -> Result<(), Refusal> {
         let begun = Instant::now();
-        let written = self.table.put(&self.key, stored.bytes()).await;
+        let mut message = Message::new(MQTT_SESSION_TOPIC, stored.bytes());
+        if let Some(owner) = &self.owner {
+            message = owner.mark(message);
+        }
+        let written = self.table.write(&self.key, message).await;
         let position = written.map_err(|error| {
             Refusal::new(Reason::Unavailable, format!("the session cannot be stored: {error}"))
         })?;

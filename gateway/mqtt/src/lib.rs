@@ -18,7 +18,7 @@
 //! | `subscriptions.rs`, `start.rs` | a client's subscriptions, and where each begins |
 //! | `index.rs` | where the messages are that a session has missed |
 //! | `shared.rs` | subscriptions that several clients share |
-//! | `retained.rs` | messages that are kept for later subscribers |
+//! | `retained.rs`, `retaining.rs` | how retained messages are served, and how they change |
 //! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
 //!
 //! What has to outlive a gateway is in tables that all gateways read. `docs/clients/mqtt.md` says what works.
@@ -47,6 +47,7 @@ mod qos2;
 mod readers;
 mod record;
 mod retained;
+mod retaining;
 mod rules;
 mod service;
 mod session;

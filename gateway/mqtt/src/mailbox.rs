@@ -169,8 +169,8 @@ impl Mailbox {
         Ok(None)
     }
 
-    /// Fails if a subscription with this filter would be one too many.
-    pub(crate) fn check_limit(&self, filter: &str) -> Result<(), Refusal> {
+    /// Fails if a subscription with this filter would be one too many. Returns whether it is new.
+    pub(crate) fn check_limit(&self, filter: &str) -> Result<bool, Refusal> {
         self.lock().check_limit(filter, self.room)
     }
 
@@ -575,13 +575,12 @@ impl Mailbox {
 }
 
 impl Inner {
-    fn check_limit(&mut self, filter: &str, room: Room) -> Result<(), Refusal> {
+    fn check_limit(&mut self, filter: &str, room: Room) -> Result<bool, Refusal> {
         let most = room.subscriptions;
-        if self.subscriptions.count() + self.suspended.len() < most
-            || self.subscriptions.find(filter).is_some()
-            || self.suspended.contains_key(filter)
-        {
-            return Ok(());
+        let is_new =
+            self.subscriptions.find(filter).is_none() && !self.suspended.contains_key(filter);
+        if !is_new || self.subscriptions.count() + self.suspended.len() < most {
+            return Ok(is_new);
         }
         let text = format!("the client has {most} subscriptions: see mqtt_subscriptions_max");
         Err(Refusal::new(Reason::QuotaExceeded, text))

@@ -2,6 +2,7 @@
 
 use super::start::Start;
 use bytes::Bytes;
+use ringmq_gateway_base::owners::OverLimit;
 use ringmq_gateway_base::passwords::Rejected;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -48,6 +49,12 @@ impl From<Rejected> for Refusal {
             Rejected::Cluster(_) | Rejected::Unavailable(_) => Reason::Unavailable,
         };
         Refusal::new(reason, rejected.to_string())
+    }
+}
+
+impl From<OverLimit> for Refusal {
+    fn from(limit: OverLimit) -> Refusal {
+        Refusal::new(Reason::QuotaExceeded, limit.to_string())
     }
 }
 

@@ -8,12 +8,13 @@ use super::keeper::Keeper;
 use super::messages;
 use super::packet::{Publish, Reason, Refusal};
 use super::permissions;
-use super::retained;
+use super::retaining::RetainedWrite;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, TryFutureExt, ready};
 use futures_util::stream::{self, StreamExt};
 use ringmq::gateway::Fence;
 use ringmq::{ErrorKind, Message, MessageId, Producer};
 use ringmq_gateway_base::MqttOrder;
+use ringmq_gateway_base::compacted::Writing;
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::users::Identity;
@@ -113,11 +114,8 @@ pub(crate) async fn take(
         keeper.confirm(mqtt).boxed().await.map_err(|refusal| undecided(refusal.text))?;
     }
     let once = keeper.zip(publish.id.filter(|_| qos > 1));
-    let keeping = if publish.retain {
-        retained::check(mqtt, client, &publish).boxed().await
-    } else {
-        Ok(None)
-    };
+    let copy =
+        (publish.retain && !mqtt.config.mqtt_forget_retained).then(|| Box::new(publish.clone()));
     let mut message = message(mqtt, &identity.user, client, publish)?;
     let rule = mqtt.rules.index(message.topic());
     let producer = identity
@@ -137,41 +135,54 @@ pub(crate) async fn take(
         message = ringmq::gateway::fenced(message, fence);
     }
     let outcome = move |sent| outcome(fence.as_deref(), qos, sent);
-    let keeping = keeping?;
-    let enqueued = if keeping.is_none() && turn.has_come() {
-        let delivery = producer.enqueue(message).await;
-        delivery.map(|delivery| (delivery.map_ok(drop).left_future(), Turn::default()))
-    } else {
-        let enqueued = enqueue_in_turn(producer, message, keeping, turn.clone()).boxed().await;
-        enqueued.map(|(storing, turn)| (storing.right_future(), turn))
-    };
-    match enqueued {
-        Ok((storing, turn)) => Ok((storing.map(outcome).boxed(), turn)),
-        Err(error) => Ok((ready(outcome(Err(error))).boxed(), turn)),
+    if copy.is_none() && turn.has_come() {
+        let storing = match producer.enqueue(message).await {
+            Ok(delivery) => delivery.map_ok(drop).map(outcome).boxed(),
+            Err(error) => ready(outcome(Err(error))).boxed(),
+        };
+        return Ok((storing, Turn::default()));
     }
+    let retaining = match copy {
+        Some(copy) => {
+            Some(RetainedWrite::begin(mqtt, &identity.user, client, *copy).boxed().await?)
+        }
+        None => None,
+    };
+    let (passed, next) = oneshot::channel();
+    let storing = send_in_turn(producer.clone(), message, retaining, turn, passed, outcome);
+    Ok((storing.boxed(), Turn(Some(next.shared()))))
 }
 
-/// Sends a message after its retained copy and after earlier messages. Returns the end of the send, and
-/// the turn of the next message.
-async fn enqueue_in_turn(
-    producer: &Producer,
+/// Sends a message after its retained copy and after earlier messages. Dropping `passed` begins the next turn.
+async fn send_in_turn(
+    producer: Producer,
     message: Message,
-    keeping: Option<retained::Keeping>,
+    retaining: Option<(RetainedWrite, ringmq::Result<Writing>)>,
     turn: Turn,
-) -> ringmq::Result<(BoxFuture<'static, ringmq::Result<()>>, Turn)> {
-    let kept = OptionFuture::from(keeping.map(retained::Keeping::begin)).await.transpose()?;
-    let (producer, (passed, next)) = (producer.clone(), oneshot::channel());
-    let storing = async move {
-        turn.come().await;
-        let reading = OptionFuture::from(kept).await.transpose()?;
-        let stored = producer.enqueue(message).await?;
+    passed: oneshot::Sender<()>,
+    outcome: impl FnOnce(ringmq::Result<()>) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    turn.come().await;
+    let mut retained = None;
+    let sending = async {
+        if let Some((write, writing)) = retaining {
+            retained = Some((write, writing?.await?));
+        }
+        let delivery = producer.enqueue(message).await?;
         drop(passed);
-        drop(stored.await?);
-        // The next message of its client is checked against the limit with this one.
-        OptionFuture::from(reading).await;
-        Ok(())
+        delivery.await.map(drop)
     };
-    Ok((storing.boxed(), Turn(Some(next.shared()))))
+    let sent: ringmq::Result<()> = sending.await;
+    let may_be_stored = sent.as_ref().is_err_and(|error| {
+        matches!(error.kind(), ErrorKind::Unknown | ErrorKind::StoredWeaker | ErrorKind::Closed)
+    });
+    let outcome = outcome(sent);
+    let is_undecided = may_be_stored || outcome.as_ref().is_err_and(|it| it.reason == Reason::Busy);
+    if let Some((write, reading)) = retained.filter(|_| !is_undecided) {
+        // The next message of its client is checked against the limit with this one.
+        write.settle(reading.await, outcome.is_err()).await;
+    }
+    outcome
 }
 
 /// Publishes the will of a client. Nobody else sends it again, so this waits out an outage while `is_due`.

@@ -26,6 +26,11 @@ pub(crate) fn key(user: &str, client: &str) -> String {
     format!("{SESSION}{user}/{client}")
 }
 
+/// The user in the key of a session.
+pub(crate) fn user(key: &str) -> &str {
+    key.split('/').nth(1).unwrap_or_default()
+}
+
 /// Whether a key is that of a session. The others are of gateways.
 pub(crate) fn is_session(key: &str) -> bool {
     key.starts_with(SESSION)
@@ -104,6 +109,9 @@ pub(crate) struct Stored {
     pub(crate) at_ms: u64,
     /// For how many seconds the session outlives the connection.
     pub(crate) expiry: u32,
+    /// The stamp of its user, by which a later user of that name differs. Gateways of 0.3.0 write none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) owner: Option<u64>,
     /// Begins the ids of the client's messages.
     pub(crate) name: String,
     /// Number of the last checkpoint that was begun before this.

@@ -9,19 +9,20 @@
 
 use super::Mqtt;
 use super::mailbox::Mailbox;
-use super::messages::{self, Delivery};
+use super::messages::Delivery;
 use super::names;
-use super::packet::{Publish, Reason, Refusal, Retained, Wanted};
-use super::rules::Place;
+use super::packet::{Retained, Wanted};
+use super::retaining::PendingWrites;
 use super::shared::{self, Done, Feeder};
-use ringmq::{Message, Record, Result};
-use ringmq_gateway_base::Config;
-use ringmq_gateway_base::compacted::{Found, Table, Value, Writing};
+use ringmq::{Admin, Record, Result};
+use ringmq_gateway_base::compacted::{Found, Position, Table, Value};
 use ringmq_gateway_base::time::now_ms;
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
 use std::collections::VecDeque;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 use tokio::sync::{OnceCell, oneshot};
 
 /// Larger bodies are left in the log until a client wants them.
@@ -40,6 +41,15 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Kept {
     delivery: Arc<Delivery>,
     has_body: bool,
+    stored_at: SystemTime,
+}
+
+impl Kept {
+    /// Whether its topic has been deleted since it was retained.
+    pub(crate) fn is_orphan(&self, mqtt: &Mqtt) -> bool {
+        let place = mqtt.rules.place(&self.delivery.name);
+        place.is_some_and(|place| mqtt.accounts.was_deleted(place.topic, self.stored_at))
+    }
 }
 
 impl Value for Kept {
@@ -49,7 +59,7 @@ impl Value for Kept {
         if !has_body {
             delivery.body = Arc::default();
         }
-        Kept { delivery: Arc::new(delivery), has_body }
+        Kept { delivery: Arc::new(delivery), has_body, stored_at: record.stored_at() }
     }
 }
 
@@ -58,70 +68,25 @@ impl Value for Kept {
 pub(crate) struct Store {
     /// Opened when a client publishes a message to keep, or may get one.
     table: OnceCell<Arc<Table<Kept>>>,
+    pub(crate) pending: Arc<PendingWrites>,
+    /// When expired messages were last forgotten, in seconds since 1970.
+    expired_second: AtomicU64,
 }
 
 impl Store {
-    async fn table(&self, mqtt: &Mqtt) -> Result<&Arc<Table<Kept>>> {
+    pub(crate) async fn table(&self, mqtt: &Mqtt) -> Result<&Arc<Table<Kept>>> {
         let open = || Table::open(&mqtt.client, TOPIC, mqtt.config.mqtt_send_timeout);
         self.table.get_or_try_init(open).await
     }
-}
 
-/// A message that will be kept.
-pub(crate) struct Keeping {
-    table: Arc<Table<Kept>>,
-    name: String,
-    message: Box<Message>,
-}
-
-impl Keeping {
-    /// The order of these calls is that of the messages of a name.
-    pub(crate) async fn begin(self) -> Result<Writing> {
-        self.table.begin_write(&self.name, *self.message).await
-    }
-}
-
-/// Checks whether a message with the retain flag may be kept. `None`: it need not be.
-pub(crate) async fn check(
-    mqtt: &Mqtt,
-    client: &str,
-    publish: &Publish,
-) -> Result<Option<Keeping>, Refusal> {
-    let config = &mqtt.config;
-    if config.mqtt_forget_retained {
-        return Ok(None);
-    }
-    let table = mqtt.retained.table(mqtt).await;
-    let unavailable = |error| Refusal::of(Reason::Unspecified, &error);
-    let table = Arc::clone(table.map_err(unavailable)?);
-    check_room(config, &table, publish)?;
-    let topic = Arc::from(TOPIC);
-    let place = Place { topic: &topic, tag: None, is_ambiguous: false };
-    let message = Box::new(messages::stored(publish.clone(), &place, client, now_ms())?);
-    Ok(Some(Keeping { table, name: publish.name.clone(), message }))
-}
-
-fn check_room(config: &Config, table: &Table<Kept>, publish: &Publish) -> Result<(), Refusal> {
-    let (bytes, bytes_max) = (publish.body.len(), config.mqtt_retained_bytes_max);
-    if bytes > bytes_max {
-        let text = format!(
-            "the message has {bytes} bytes, and one with the retain flag may have {bytes_max}: see \
-             mqtt_retained_bytes_max"
-        );
-        return Err(Refusal::new(Reason::QuotaExceeded, text));
-    }
-    let most = config.mqtt_retained_max;
-    let is_full = || table.count() >= most && table.find(&publish.name).is_none();
-    if bytes > 0 && is_full() {
-        table.forget(|kept| kept.delivery.is_expired(now_ms()));
-        if is_full() {
-            let text = format!(
-                "{most} MQTT topics have retained messages, and mqtt_retained_max is {most}"
-            );
-            return Err(Refusal::new(Reason::QuotaExceeded, text));
+    /// Frees the space of expired messages. That reads all of them, so a user at its limit does not do it often.
+    pub(crate) fn forget_expired(&self, table: &Table<Kept>) {
+        let now_ms = now_ms();
+        let second = now_ms / 1_000;
+        if self.expired_second.swap(second, Relaxed) != second {
+            table.forget(|kept| kept.delivery.is_expired(now_ms));
         }
     }
-    Ok(())
 }
 
 /// A client is about to subscribe. From now on, it is noted which messages it gets that are newer than the kept
@@ -241,17 +206,21 @@ async fn whole(
     found: Found<Kept>,
 ) -> Result<Option<Arc<Delivery>>> {
     let mut found = Some(found);
-    while let Some(Found { key, position, value }) = found {
+    while let Some(Found { key, position, value }) = found.filter(|it| !it.value.is_orphan(mqtt)) {
         if value.has_body {
             return Ok(Some(value.delivery));
         }
-        let pulled = mqtt.admin.pull(&position.queue, position.offset, 1).await?;
-        let record = pulled.records.iter().find(|record| record.offset() == position.offset);
-        if let Some(record) = record {
-            return Ok(Some(Arc::new(Delivery::read(record, (*key).to_owned()))));
+        if let Some(record) = record_at(&mqtt.admin, &position).await? {
+            return Ok(Some(Arc::new(Delivery::read(&record, (*key).to_owned()))));
         }
         // It lies elsewhere now.
         found = table.find(&key).filter(|found| found.position != position);
     }
     Ok(None)
+}
+
+/// The record at a position, unless compaction has removed it.
+pub(crate) async fn record_at(admin: &Admin, position: &Position) -> Result<Option<Record>> {
+    let pulled = admin.pull(&position.queue, position.offset, 1).await?;
+    Ok(pulled.records.into_iter().find(|record| record.offset() == position.offset))
 }

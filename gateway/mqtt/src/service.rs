@@ -1,7 +1,7 @@
 //! What the gateway's server calls. The futures are boxed, so that the protocol is compiled in this
 //! crate, and a connection takes only the memory that its own protocol needs.
 
-use crate::{Mqtt, client_ids, connection, sessions};
+use crate::{Mqtt, client_ids, connection, retaining, sessions};
 use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
@@ -18,9 +18,10 @@ pub fn serve(
     Box::pin(connection::serve(mqtt, stream, needs_tls))
 }
 
-/// Starts the tasks that watch other gateways and checkpoint sessions.
+/// Starts the tasks that watch other gateways and deleted topics, and checkpoint sessions.
 pub fn spawn(mqtt: &Arc<Mqtt>, tasks: &mut JoinSet<()>) {
     tasks.spawn(client_ids::watch_gateways(Arc::clone(mqtt)));
+    tasks.spawn(retaining::follow_deletions(Arc::clone(mqtt)));
     tasks.spawn(sessions::look_after(Arc::clone(mqtt)));
 }
 

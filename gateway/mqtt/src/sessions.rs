@@ -19,6 +19,7 @@ use bytes::Bytes;
 use ring::rand::{SecureRandom, SystemRandom};
 use ringmq_gateway_base::Config;
 use ringmq_gateway_base::compacted::{Change, Found, Table};
+use ringmq_gateway_base::owners::Owner;
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::users::Identity;
 use ringmq_schema::names::MQTT_SESSION_TOPIC;
@@ -88,6 +89,11 @@ pub(crate) fn unique() -> Result<String, Refusal> {
     Ok(format!("{:032x}", u128::from_be_bytes(random)))
 }
 
+/// Fails if a user may add no session, and no subscription to one. What it has is always updated.
+pub(crate) fn check_limit(mqtt: &Mqtt, table: &Table, user: &str) -> Result<(), Refusal> {
+    Ok(mqtt.accounts.check_stored(user, table.usage(user).bytes, MQTT_SESSION_TOPIC)?)
+}
+
 fn unavailable(error: ringmq::Error) -> Refusal {
     let text = format!("persistent sessions are not available: {error}");
     Refusal::new(Reason::Unavailable, text)
@@ -155,13 +161,15 @@ impl Sessions {
         key: Arc<str>,
         table: Arc<Table>,
         mailbox: &Arc<Mailbox>,
+        owner: Option<Owner>,
     ) -> (Arc<Keeper>, Option<Arc<Keeper>>) {
         let mut held = self.held();
         let holder = match held.get(&key) {
             Some(earlier) if earlier.is_undecided() => earlier.holder.clone(),
             _ => format!("{}/{}", self.gateway, self.next.fetch_add(1, Relaxed)),
         };
-        let keeper = Arc::new(Keeper::new(Arc::clone(&key), holder, table, Arc::clone(mailbox)));
+        let keeper =
+            Arc::new(Keeper::new(Arc::clone(&key), holder, table, Arc::clone(mailbox), owner));
         let earlier = held.insert(key, Arc::clone(&keeper));
         if let Some(earlier) = &earlier {
             // Before a checkpoint can ask it where the session is.
@@ -206,14 +214,24 @@ impl Sessions {
             return Ok(Opened::default());
         }
         let table = Arc::clone(sessions.current_table(mqtt).await?);
-        let (keeper, earlier) = sessions.hold(key, table, mailbox);
+        let current = table.get(&key);
+        if current.is_none() {
+            check_limit(mqtt, &table, &identity.user)?;
+        }
+        let owner = mqtt.accounts.owner(&identity.user);
+        // A new user does not inherit the session of a deleted one with its name.
+        let is_orphan = |stored: &Stored| mqtt.is_deleted(&identity.user, stored.owner);
+        let is_new = connect.is_clean
+            || owner.is_some()
+                && current.as_ref().and_then(Stored::read).is_some_and(|it| is_orphan(&it));
+        let (keeper, earlier) = sessions.hold(key, table, mailbox, owner);
         // It may be given up at any point.
         let opening = Opening { mqtt: Arc::clone(mqtt), keeper: Some(Arc::clone(&keeper)) };
         let handed = match earlier {
-            Some(earlier) => earlier.handed(HAND_OVER).await,
+            Some(earlier) => earlier.handed(HAND_OVER).await.filter(|it| !is_orphan(it)),
             None => None,
         };
-        let found = claim(mqtt, &keeper, handed, connect.is_clean, expiry).await?;
+        let found = claim(mqtt, &keeper, handed, is_new, expiry).await?;
         let opened = resume(mqtt, identity, &keeper, found, expiry).await?;
         Ok(Opened { opening: Some(opening), ..opened })
     }
@@ -565,7 +583,7 @@ fn write_checkpoint(mqtt: &Arc<Mqtt>, table: &Arc<Table>, read: &mut BTreeMap<St
     });
 }
 
-/// Deletes what ended long ago, in steps. Returns the last key that was looked at.
+/// Deletes what ended long ago or with its user, in steps. Returns the last key that was looked at.
 fn forget(mqtt: &Arc<Mqtt>, table: &Arc<Table>, after: Option<Arc<str>>) -> Option<Arc<str>> {
     let (entries, last) = table.page("", after.as_deref(), LOOK_MAX, |_| true);
     let now_ms = now_ms().saturating_sub(FORGET.as_millis() as u64);
@@ -577,17 +595,21 @@ fn forget(mqtt: &Arc<Mqtt>, table: &Arc<Table>, after: Option<Arc<str>>) -> Opti
     };
     let has_ended = |found: &Found<Bytes>| match record::is_session(&found.key) {
         true => Stored::read(&found.value).is_some_and(|stored| {
-            stored.has_ended(0, now_ms) && stored.has_ended(seen(stored.gateway()), now_ms)
+            mqtt.is_deleted(record::user(&found.key), stored.owner)
+                || stored.has_ended(0, now_ms) && stored.has_ended(seen(stored.gateway()), now_ms)
         }),
         false => read(&found.value)
             .is_some_and(|checkpoint| checkpoint.at_ms.saturating_add(most) < now_ms),
     };
-    let ended: Vec<_> = entries.into_iter().filter(has_ended).map(|found| found.key).collect();
+    let ended: Vec<_> = entries.into_iter().filter(has_ended).collect();
     if !ended.is_empty() {
         let table = Arc::clone(table);
         tokio::spawn(async move {
-            for key in ended {
-                if let Err(error) = table.delete(&key).await {
+            for Found { key, position, .. } in ended {
+                // A client may have begun a new session meanwhile.
+                if table.find(&key).is_some_and(|current| current.position == position)
+                    && let Err(error) = table.delete(&key).await
+                {
                     tracing::debug!(%error, "an MQTT session is deleted later");
                 }
             }

@@ -17,6 +17,7 @@ use futures_util::future::try_join_all;
 use ringmq::{ClientInfo, ErrorKind, Filter, Queue, Record, SeekTo};
 use ringmq_gateway_base::Base;
 use ringmq_gateway_base::drops::{DropReason, Protocol};
+use ringmq_gateway_base::owners::Owner;
 use ringmq_gateway_base::time::unix_ms;
 use ringmq_gateway_base::users::Identity;
 use std::collections::hash_map::Entry;
@@ -119,6 +120,11 @@ impl Mqtt {
 
     fn readers(&self) -> MutexGuard<'_, Readers> {
         self.readers.lock().expect("nothing panics with it locked")
+    }
+
+    /// Whether the user with this stamp was deleted.
+    pub(crate) fn is_deleted(&self, user: &str, stamp: Option<u64>) -> bool {
+        stamp.is_some_and(|stamp| self.accounts.has_ended(&Owner { user: user.into(), stamp }))
     }
 
     /// A client has connected. An earlier connection with the same id ends.

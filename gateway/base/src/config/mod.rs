@@ -199,7 +199,7 @@ ringmq_service::settings! {
     mqtt_checkpoint_interval: Duration as Seconds = Duration::from_secs(5);
     /// Time within which the gateway disconnects its MQTT clients during shutdown
     mqtt_drain_time: Duration as Seconds = Duration::from_secs(10);
-    /// Maximum number of MQTT topics with a retained message
+    /// Maximum number of retained MQTT messages per user
     mqtt_retained_max: usize = 1_000_000;
     /// Maximum size of a retained MQTT message
     mqtt_retained_bytes_max: usize as Size = 4 << 20;

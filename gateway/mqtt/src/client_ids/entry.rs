@@ -83,13 +83,16 @@ pub(super) struct Will {
     pub(super) delay: u32,
     /// Where the client was: its rights may depend on that.
     pub(super) address: Option<IpAddr>,
+    /// The stamp of its user, by which a later user of that name differs.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) owner: Option<u64>,
 }
 
 impl Will {
-    pub(super) fn new(publish: Publish, delay: u32, address: IpAddr) -> Will {
+    pub(super) fn new(publish: Publish, delay: u32, address: IpAddr, owner: Option<u64>) -> Will {
         let Publish { name, qos, retain, body, properties, .. } = publish;
         let (body, address) = (STANDARD.encode(body), Some(address));
-        Will { name, qos, retain, body, properties, delay, address }
+        Will { name, qos, retain, body, properties, delay, address, owner }
     }
 
     pub(super) fn into_publish(self) -> Publish {
@@ -237,7 +240,7 @@ mod tests {
         let properties = Properties { correlation: Some(vec![0, 255]), ..Properties::default() };
         let (name, body) = ("gone/7".to_owned(), Bytes::from_static(&[0, 159, 146]));
         let sent = Publish { name, qos: 2, retain: true, body, properties, ..Publish::default() };
-        let will = Will::new(sent.clone(), 5, [192, 0, 2, 7].into());
+        let will = Will::new(sent.clone(), 5, [192, 0, 2, 7].into(), Some(1));
         let written = Entry { will: Some(Box::new(will)), ..Entry::default() }.bytes();
         assert_eq!(Entry::read(&written).unwrap().will.unwrap().into_publish(), sent);
         assert_eq!(names(&key("", "a/b")), Some(("", "a/b")));

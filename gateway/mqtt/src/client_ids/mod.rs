@@ -24,6 +24,7 @@ use crate::Mqtt;
 use bytes::Bytes;
 use entry::{Entry, Fate, Knowledge, Will};
 use ringmq_gateway_base::compacted::Table;
+use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::time::now_ms;
 use ringmq_gateway_base::users::Identity;
 use std::collections::HashMap;
@@ -125,8 +126,10 @@ impl Presences {
         identity: &Identity,
         mailbox: &Arc<Mailbox>,
         will: Option<(Publish, u32)>,
+        owner: Option<u64>,
     ) -> Arc<Presence> {
-        let will = will.map(|(will, delay)| Box::new(Will::new(will, delay, identity.address)));
+        let will =
+            will.map(|(will, delay)| Box::new(Will::new(will, delay, identity.address, owner)));
         let key = entry::key(&identity.user, mailbox.client()).into();
         let record = Entry { will, since_ms: Some(now_ms()), ..Entry::default() };
         let presence = self.presence(key, Arc::downgrade(mailbox), record);
@@ -492,6 +495,9 @@ impl Presence {
         let (Some((user, client)), Some(address)) = (entry::names(&self.key), will.address) else {
             return;
         };
+        if mqtt.is_deleted(user, will.owner) {
+            return mqtt.figures.drops.record(Protocol::Mqtt, DropReason::Rejected, 1, &client);
+        }
         // Once its client is back, the will would contradict what that has published.
         let is_due = || is_gone && self.fate() == Fate::Held;
         match Identity::for_mqtt(mqtt, user, address).await {
