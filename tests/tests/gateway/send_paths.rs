@@ -269,7 +269,7 @@ fn a_fast_send_that_timed_out_is_not_sent_again() {
 #[test]
 fn a_batch_within_the_clients_limit_is_stored_however_large_its_records_are() {
     let folder = tempfile::tempdir().unwrap();
-    let site = Site::new(folder.path(), &["--segment-bytes=16 MiB"]);
+    let site = Site::of(folder.path(), &["broker-a"], &[]);
     let site = site.with_gateway(&["--send-timeout=60 s"]);
     let mut broker = topic(&site, "t", 1);
     let fields = plain_fields(FAST);
