@@ -29,6 +29,10 @@ pub fn main(words: Vec<OsString>) -> ExitCode {
     let quiet = arguments.global.quiet;
     ringmq_service::start_logging(match arguments.global.verbose {
         0 if arguments.noun.runs_servers() => "warn,glommio::sys::uring=error",
+        // The mirror logs what it skips, and the outages that it waits for.
+        0 if !quiet && matches!(arguments.noun, ringmq_args::Noun::Mirror(_)) => {
+            "error,ringmq_gateway_mirror=warn"
+        }
         verbose => ringmq_terminal::options::log_filter(verbose),
     });
     doubts::show(&arguments);
