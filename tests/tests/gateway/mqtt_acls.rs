@@ -77,7 +77,7 @@ fn a_device_has_only_its_own_mqtt_topics_by_any_protocol() {
         Amqp::login(first.value("amqp").parse().unwrap(), "cars", &password("cars")).unwrap();
     let link = amqp.try_producer(Some("mqtt"));
     let outcome = link.map(|link| amqp.send_in_group(link, "x", "g"));
-    assert!(format!("{outcome:?}").contains("unauthorized-access"), "{outcome:?}");
+    assert!(format!("{outcome:?}").contains("may not publish"), "{outcome:?}");
 }
 
 #[test]
