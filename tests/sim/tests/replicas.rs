@@ -39,6 +39,7 @@ const FAULTS: &[(u64, &str)] = &[
     (36463, "the judge took the truncation of a torn tail for one of a common log"),
     (35920, "the judge missed the intact messages in the remains of a hole"),
     (47534, "a slave took the remains of a hole at its master for a corrupt unit"),
+    (346, "a master whose first write failed served messages that its slave did not have"),
 ];
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;

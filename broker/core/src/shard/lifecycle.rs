@@ -29,10 +29,22 @@ impl<M: Memory> Shard<M> {
     pub(super) fn check_started(&mut self, opcode: Opcode) -> Handled {
         let cx = &mut self.cx;
         cx.catch_up.is_serving = cx.epoch_is_durable && !cx.catch_up.is_starting;
+        let is_consuming = matches!(
+            opcode,
+            Opcode::Fetch
+                | Opcode::GetMessage
+                | Opcode::FindMessages
+                | Opcode::QueryOffsets
+                | Opcode::SearchOffsets
+        );
         let state = if cx.stopping {
             "stopping"
         } else if !cx.epoch_is_durable && cx.log.failed().is_none() {
             "starting"
+        } else if !cx.epoch_is_durable && is_consuming && self.replicas.is_in_set() {
+            // promise: prefix. Only the first unit of the epoch shows that the slaves have the rest.
+            "unreadable, because its disk failed before its slaves confirmed its log: restart the \
+             broker, or fail over"
         } else if cx.catch_up.is_starting && opcode == Opcode::Produce {
             "starting, and waits for the topics of the other brokers"
         } else {
