@@ -42,12 +42,16 @@ pub(crate) struct Kept {
     delivery: Arc<Delivery>,
     has_body: bool,
     stored_at: SystemTime,
+    /// The topic that it was published to, which is its record's tag. Gateways of 0.3.0 write none.
+    topic: Option<Box<str>>,
 }
 
 impl Kept {
-    /// Whether its topic has been deleted since it was retained.
+    /// Whether its topic has been deleted since it was retained. After a change of the mapping, neither
+    /// the old topic nor the new one takes it along.
     pub(crate) fn is_orphan(&self, mqtt: &Mqtt) -> bool {
         let place = mqtt.rules.place(&self.delivery.name);
+        let place = place.filter(|place| self.topic.as_deref() == Some(&**place.topic));
         place.is_some_and(|place| mqtt.accounts.was_deleted(place.topic, self.stored_at))
     }
 }
@@ -59,7 +63,8 @@ impl Value for Kept {
         if !has_body {
             delivery.body = Arc::default();
         }
-        Kept { delivery: Arc::new(delivery), has_body, stored_at: record.stored_at() }
+        let topic = record.tag().map(Box::from);
+        Kept { delivery: Arc::new(delivery), has_body, stored_at: record.stored_at(), topic }
     }
 }
 

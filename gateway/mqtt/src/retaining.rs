@@ -1,7 +1,8 @@
 //! Changes the retained messages: limits, the undoing of a rejected publish, and deleted topics.
 //!
 //! Invariants:
-//! - when the last publish in flight for an MQTT topic is rejected, the last accepted value is restored;
+//! - when the last publish in flight for an MQTT topic is rejected, the last accepted value is restored.
+//!   A gateway knows only its own: if two reject the same MQTT topic at once, a rejected value can stay;
 //! - a value that a client retains during such a correction stays.
 
 use super::Mqtt;
@@ -81,7 +82,8 @@ impl RetainedWrite {
         let table = Arc::clone(table.map_err(|error| Refusal::of(Reason::Unspecified, &error))?);
         let name = publish.name.clone();
         let is_tombstone = publish.body.is_empty();
-        let place = Place { topic: &Arc::from(TOPIC), tag: None, is_ambiguous: false };
+        let tag = mqtt.rules.place(&name).map(|place| &**place.topic);
+        let place = Place { topic: &Arc::from(TOPIC), tag, is_ambiguous: false };
         let mut message = messages::stored(publish, &place, client, now_ms())?;
         if !is_tombstone {
             let stored_bytes = check_limits(mqtt, &table, user, &name, message.body().len())?;
@@ -190,6 +192,7 @@ async fn replace(
             && let Some(record) = record_at(admin, &position).await?
         {
             let copy = Message::new(TOPIC, record.body().to_vec());
+            let copy = record.tag().into_iter().fold(copy, |copy, tag| copy.tag(tag));
             message = record
                 .properties()
                 .into_iter()

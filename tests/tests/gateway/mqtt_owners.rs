@@ -11,6 +11,7 @@ use ringmq::{Permission, TopicSpec};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
+use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::Process;
 use ringmq_tests::site::read_topic;
 use ringmq_tests::wait::{eventually, until};
@@ -182,4 +183,18 @@ fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
         .await;
     });
     assert_eq!(retained(site.gateway()), [("a".to_owned(), 4)]);
+}
+
+#[test]
+fn retained_messages_survive_a_new_mapping_to_a_topic_that_was_once_deleted() {
+    let site = gateway_site(&["--mqtt-topics=#=mqtt;b=again"]);
+    let mut device = Mqtt::connect(address(site.gateway()), Version::V5_0, "device");
+    ["a", "b", "z"].iter().for_each(|topic| device.retain(topic, b"x"));
+    site.run(async |client| {
+        client.admin().delete_topic("again").await.unwrap();
+        client.admin().create_topic(TopicSpec::new("again").queues(1)).await.unwrap();
+    });
+    let remapped = gateway(&site.namesrv(), &["--mqtt-topics=#=again;z=mqtt"]);
+    eventually("the deletion is known", || retained(&remapped).len() < 2);
+    assert_eq!(retained(&remapped), [("a".to_owned(), 1)]);
 }
