@@ -273,6 +273,21 @@ fn after_a_restart_of_their_gateway_only_clients_that_stay_offline_leave_a_will(
 }
 
 #[test]
+fn after_a_restart_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_will() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [stopped, other] = gateways(&site, &["--mqtt-checkpoint-interval=1s"]);
+    let _devices = ["", "lost"].map(|client| device(&stopped, client, 0));
+    let mut watcher = watcher(&other);
+    // Before the shutdown, so that a slow host cannot make it late.
+    let _returned = device(&other, "", 0);
+    assert_eq!(stopped.terminate(), Some(0));
+    assert_eq!(next(&mut watcher), "lost gone");
+    expect_no_will(&mut watcher, "");
+    end([other], site);
+}
+
+#[test]
 fn a_refused_connect_cancels_no_will() {
     let folder = tempfile::tempdir().unwrap();
     let mut site = site(&folder).keeping_ports();

@@ -73,11 +73,11 @@ impl Entry {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Will {
-    name: String,
+    pub(super) name: String,
     qos: u8,
     retain: bool,
     /// In base64.
-    body: String,
+    pub(super) body: String,
     properties: Properties,
     /// Seconds from the end of the connection until it is published.
     pub(super) delay: u32,

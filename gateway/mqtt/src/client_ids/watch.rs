@@ -8,7 +8,7 @@
 //!   gateway seem dead;
 //! - a gateway leaves a suspect to another one whose notes it reads.
 
-use super::entry::{CLIENT, Entry, Fate};
+use super::entry::{CLIENT, Entry, Fate, names};
 use super::{PATIENCE, Presence, Presences};
 use crate::Mqtt;
 use futures_util::future::join_all;
@@ -17,6 +17,7 @@ use ringmq_gateway_base::compacted::{Found, Position, Table};
 use ringmq_gateway_base::time::now_ms;
 use ringmq_schema::names::GATEWAY_TOPIC;
 use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -167,14 +168,55 @@ async fn suspect(
     (key, seen)
 }
 
+/// A hash of a connection's user, and of the topic and body of its will.
+fn will_hash(key: &str, entry: &Entry) -> Option<u64> {
+    let (user, _) = names(key)?;
+    let will = entry.will.as_ref()?;
+    let mut hasher = DefaultHasher::new();
+    (user, &will.name, &will.body).hash(&mut hasher);
+    Some(hasher.finish())
+}
+
+/// By [`will_hash`], when the newest connection at another gateway began.
+async fn newest_wills(table: &Table, dead: &str) -> HashMap<u64, u64> {
+    let mut newest: HashMap<u64, u64> = HashMap::new();
+    let mut after = None;
+    loop {
+        let (page, last) = table.page(CLIENT, after.as_deref(), STEP, |_| true);
+        for Found { key, value, .. } in page {
+            if let Some(entry) = Entry::read(&value).filter(|entry| entry.gateway() != dead)
+                && let Some((hash, since_ms)) = will_hash(&key, &entry).zip(entry.since_ms)
+            {
+                let known = newest.entry(hash).or_default();
+                *known = since_ms.max(*known);
+            }
+        }
+        after = last;
+        if after.is_none() {
+            return newest;
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
 /// Takes over all connections of a gateway that died.
 async fn bury(mqtt: &Arc<Mqtt>, table: &Arc<Table>, dead: &str) -> Result<()> {
+    let newest = newest_wills(table, dead).await;
     let mut after = None;
     loop {
         let (page, last) = table.page(CLIENT, after.as_deref(), STEP, |_| true);
         let read = |found: Found| Some((Entry::read(&found.value)?, found.key));
         let lost = page.into_iter().filter_map(read).filter(|(entry, _)| entry.gateway() == dead);
-        let adopted = join_all(lost.map(|(entry, key)| adopt(mqtt, table, key, entry))).await;
+        let mut adopting = Vec::new();
+        for (mut entry, key) in lost {
+            // A client without a fixed id returns under another one, and its will would say that it is offline.
+            let returned_ms = will_hash(&key, &entry).and_then(|hash| newest.get(&hash).copied());
+            if entry.is_handed_over && returned_ms > entry.since_ms {
+                entry.will = None;
+            }
+            adopting.push(adopt(mqtt, table, key, entry));
+        }
+        let adopted = join_all(adopting).await;
         adopted.into_iter().collect::<Result<()>>()?;
         after = last;
         if after.is_none() {
