@@ -38,6 +38,9 @@
 //! `orders`, and definitions with single altered fields. After it, `audit` lost its offsets, `orders` got a second rate limit, and a
 //! queue of `moving` began to move.
 //!
+//! `log-format-9-staging` is of 0.4.0. Of the 7 messages in `orders`, the last 5 are only in the staging ring, which has wrapped
+//! around. The group `billing` is orderly, and the user `ann` has a time of creation.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -322,6 +325,19 @@ fn a_directory_with_a_trash_and_merged_definitions_opens_whole() {
         assert_eq!(client.group_access("billing").committed(&queue).await.unwrap(), Some(4));
         assert_eq!(client.group_access("audit").committed(&queue).await.unwrap(), None);
         assert_eq!(admin.moves().await.unwrap()[0].to, "other");
+    });
+}
+
+#[test]
+fn a_directory_with_a_staging_ring_opens_whole() {
+    opens_whole("log-format-9-staging", async |client| {
+        wait_for_topic(client, "orders").await;
+        let bodies: Vec<String> = read_topic(client, "orders").await[&0].iter().map(text).collect();
+        let sent =
+            (0..7).map(|number| number.to_string().repeat(if number < 2 { 1 } else { 9000 }));
+        assert!(bodies == Vec::from_iter(sent), "{} of 7 orders are there", bodies.len());
+        assert!(client.admin().describe_group("billing").await.unwrap().settings.orderly);
+        assert_eq!(client.admin().users("ann").await.unwrap().len(), 1);
     });
 }
 
