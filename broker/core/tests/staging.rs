@@ -240,6 +240,16 @@ fn an_old_ring_does_not_fill_a_hole() {
 }
 
 #[test]
+fn a_ring_that_a_restore_has_left_overwrites_nothing_durable() {
+    let mut sender = Sender::new(small());
+    let backup = sender.desk.files.deep_copy();
+    assert!((0..5).all(|_| sender.send(10)));
+    let mut restored = Sender { desk: Desk::open(small(), backup), topic: sender.topic, sent: 1 };
+    assert!((0..3).all(|_| restored.send_as(Flush::Sync, 16_000)));
+    assert_eq!(restored.survivors(restored.with_ring(sender.ring())), restored.sent);
+}
+
+#[test]
 fn old_padding_and_the_image_of_a_unit_are_not_replayed() {
     let mut sender = Sender::new(small());
     let position = sender.desk.shard.figures().appended;

@@ -4,8 +4,8 @@
 //! units of one run, and replaying them is as if that run's last writes had landed. Recovery then finds
 //! the end as usual: a gap is a torn tail, because no unit says that it was flushed.
 
-use super::list;
 use super::scan::Scan;
+use super::{last_index, list};
 use crate::config::ShardConfig;
 use crate::log::error::OpenError;
 use crate::log::ring_file::StagedUnits;
@@ -19,7 +19,7 @@ pub(crate) fn replay_ring(config: &ShardConfig, files: &mut dyn LogFiles) -> Res
     let mut scan = Scan::new(config, 0, true);
     // Adjacent units of a segment are written together, because each write is synced.
     let mut missing: Vec<(u64, Vec<u8>)> = Vec::new();
-    let mut may_be_punched = false;
+    let mut flushed = None;
     for (position, unit) in staged.units {
         let end = position + unit.len() as u64;
         let segment = segments.iter().rfind(|it| it.base <= position && end <= it.end());
@@ -28,26 +28,25 @@ pub(crate) fn replay_ring(config: &ShardConfig, files: &mut dyn LogFiles) -> Res
         if scan.is_unit(files, segment, position)? {
             continue;
         }
+        if flushed.is_none() {
+            let indexed = last_index(config, files, &segments).map_or(0, |header| header.end);
+            flushed = Some(scan.whole_end(files, &segments)?.max(indexed));
+        }
+        // A hole lies there, or other units: a restore over the old files leaves their ring.
+        if flushed.is_some_and(|flushed| position < flushed) {
+            continue;
+        }
         match missing.last_mut() {
             Some((start, run))
                 if *start >= segment.base && *start + run.len() as u64 == position =>
             {
                 run.extend_from_slice(&unit);
             }
-            _ => {
-                missing.push((position, unit));
-                if let Some(&next) = segments.get(segment.number as usize + 1) {
-                    may_be_punched |= scan.is_unit(files, next, next.base)?;
-                }
-            }
+            _ => missing.push((position, unit)),
         }
     }
-    // A hole stays one. Only sealed segments have holes, so most starts save this search.
-    let flushed = if may_be_punched { scan.whole_end(files, &segments)? } else { 0 };
     for (position, run) in missing {
-        if position + run.len() as u64 > flushed {
-            files.mend(position, &run)?;
-        }
+        files.mend(position, &run)?;
     }
     Ok(files.remove_ring()?)
 }
