@@ -117,7 +117,7 @@ pub(super) async fn offsets(
     let assigned = topic.queues.iter().filter_map(|(from, to)| Some((from, to.as_ref()?)));
     let consumed: Consumed<'_> =
         assigned.map(|(from, to)| (copies::name(from), (source(from), to))).collect();
-    let [mut old, mut late, mut ahead, mut behind, mut unread] = [0; 5];
+    let [mut old, mut late, mut ahead, mut behind, mut unread, mut missed] = [0; 6];
     for (from, to) in &topic.queues {
         row.queues += 1;
         let Some(to) = to else { continue };
@@ -142,6 +142,10 @@ pub(super) async fn offsets(
             old += 1;
         }
         let around = cx.admin.pull(&queue, here.saturating_sub(1), 1).await?;
+        // A group that is further has consumed here, so its offset in the source says nothing.
+        if let Some(expired) = topic.expired.get(from).filter(|_| here <= around.min_offset) {
+            missed += expired.end.saturating_sub(expired.start.max(now));
+        }
         let last = around.records.first().filter(|last| last.offset() < here).and_then(Mark::of);
         let is_unconsumed = |mark: Mark<'_>| {
             consumed.get(mark.queue).is_some_and(|(it, to)| {
@@ -165,6 +169,11 @@ pub(super) async fn offsets(
     }
     out.mark(places::OFFSETS, Verdict::Copied, row.offsets_current);
     out.mark(places::OFFSETS, Verdict::LeftBehind, row.queues - row.offsets_current);
+    let text = format!(
+        "group {group} has not consumed {missed} messages of topic {name} in the source whose copies have expired or \
+         were purged here: let it consume them there"
+    );
+    out.left_behind(places::OFFSETS, "expired", missed, text);
     let what = |count: u64| format!("in {count} queues of topic {name}, group {group}");
     out.add(
         ANY,

@@ -49,6 +49,8 @@ pub(super) struct Compared {
     /// Copies that have expired here, and those that are there twice.
     pub(super) expired: u64,
     pub(super) repeated: u64,
+    /// The source offset after the last message whose copy has expired.
+    pub(super) expired_end: u64,
     /// Messages that producers have sent since the check began.
     pub(super) arrivals: u64,
     pub(super) has_sharding_keys: bool,
@@ -124,7 +126,8 @@ impl Compared {
             match copies::own(copy, &name, to).map(|mark| mark.offset) {
                 Some(offset) if offset > original.offset => {
                     if self.has_expired {
-                        self.expired += 1
+                        self.expired += 1;
+                        self.expired_end = original.offset + 1;
                     } else {
                         self.missing.add(original.offset)
                     }

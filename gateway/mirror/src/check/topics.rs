@@ -14,6 +14,7 @@ use super::report::{ANY, Comparison, LATER, NONE, STOP, TopicComparison};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use ringmq::{MessageType, Queue, TopicRoute};
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 /// Queues that are compared at the same time.
 const AT_ONCE: usize = 8;
@@ -28,6 +29,8 @@ pub(super) struct Topic {
     pub(super) queues: Vec<(Queue, Option<Assignment>)>,
     /// For each of them, [`Compared::copies_end`].
     pub(super) copies_ends: BTreeMap<Queue, u64>,
+    /// For each of them, the source offsets whose copies have expired.
+    pub(super) expired: BTreeMap<Queue, Range<u64>>,
     /// A producer that moves here may send a key to another queue than the one with its copies.
     pub(super) moves_keys: bool,
 }
@@ -116,7 +119,9 @@ pub(super) async fn check(
     let moves_keys =
         is_hashed || !route.is_some_and(|route| keeps_places(cluster, &route, &queues));
     let copies_ends = compared.iter().map(|(from, it)| (from.clone(), it.copies_end)).collect();
-    Ok(Topic { queues, copies_ends, moves_keys })
+    let expired =
+        compared.iter().map(|(from, it)| (from.clone(), it.bounds.start..it.expired_end)).collect();
+    Ok(Topic { queues, copies_ends, expired, moves_keys })
 }
 
 /// Reports messages without a copy in queues that the source lets nobody read, as after it has got fewer queues.
@@ -186,8 +191,7 @@ fn losses(
         out.add(ANY, "different", count, text);
     }
     let assigned = || queues.iter().filter_map(|(_, to)| to.as_ref());
-    let length =
-        |ranges: &[std::ops::Range<u64>]| ranges.iter().map(|it| it.end - it.start).sum::<u64>();
+    let length = |ranges: &[Range<u64>]| ranges.iter().map(|it| it.end - it.start).sum::<u64>();
     let count = assigned().map(|to| to.skipped.len() as u64).sum();
     let text = format!("{count} messages of topic {topic} were skipped as invalid");
     out.left_behind(places::MESSAGES, "skipped", count, text);

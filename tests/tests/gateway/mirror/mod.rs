@@ -151,6 +151,21 @@ fn stored_batches_arrive_as_their_messages() {
 }
 
 #[test]
+fn a_backlog_whose_copies_are_gone_blocks_until_it_is_consumed_in_the_source() {
+    let (migration, source) = Migration::of(|source| {
+        ["1", "2", "3"].iter().for_each(|body| source.store("t", 0, body, ""));
+        source.commit("g", "t", 1);
+    });
+    assert_eq!(ringmq(&migration.site.namesrv(), "topic purge t --yes").code, Some(0));
+    source.state().store("t", 0, "4", "");
+    migration.copy("");
+    migration.check("--before consumers", &[("offsets", 2)]);
+    source.state().commit("g", "t", 3);
+    migration.copy("");
+    migration.expect_complete();
+}
+
+#[test]
 fn an_offset_in_a_dead_letter_topic_is_reported_before_its_consumers_move() {
     let (migration, _source) = Migration::of(|source| {
         source.list("%DLQ%g", 1);

@@ -116,6 +116,8 @@ impl SourceState {
                 (0, json!({ "nextBeginOffset": end, "maxOffset": end }), body.collect())
             }
             26 => success(self.settings.clone().into()),
+            // By time: only the last message counts as new.
+            29 => (0, json!({ "offset": end.saturating_sub(1).to_string() }), Vec::new()),
             30 => (0, json!({ "offset": end.to_string() }), Vec::new()),
             31 => (0, json!({ "offset": "0" }), Vec::new()),
             60 => success(vec![0; 56]),
