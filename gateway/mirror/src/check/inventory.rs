@@ -194,7 +194,12 @@ impl Inventory<'_> {
         if unassigned == 0 {
             return Ok(());
         }
-        for (topic, count) in self.link.timers_by_topic().await? {
+        let mut by_topic = self.link.timers_by_topic().await?;
+        if by_topic.values().copied().fold(0, u64::saturating_add) > unassigned {
+            // Counts that are too high do not prove that a timer belongs to another application.
+            by_topic.retain(|topic, _| topic.starts_with(REVIVE_TOPIC) || self.is_in_scope(topic));
+        }
+        for (topic, count) in by_topic {
             unassigned = unassigned.saturating_sub(count);
             if topic.starts_with(REVIVE_TOPIC) {
                 let text = format!(

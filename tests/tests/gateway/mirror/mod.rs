@@ -97,6 +97,8 @@ fn timers_and_pops_that_the_source_does_not_list_block_until_it_has_delivered_th
     // The counts by topic can be too low, or too high.
     source.state().body(28)["table"]["timerOffsetBehind"] = "2".into();
     migration.check("--accept popped-messages", &[("timers", 27)]);
+    source.state().body(61)["timingCount"] = json!({ "other": { "count": 100 } });
+    migration.check("--topic t --accept popped-messages", &[("timers", 28)]);
     source.state().body(28)["table"] = json!({ "timerCongestNum": "0", "timerOffsetBehind": "0" });
     migration.expect_complete();
 }
