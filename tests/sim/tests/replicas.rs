@@ -44,7 +44,7 @@ const FAULTS: &[(u64, &str)] = &[
 /// A planted bug must be found within so many seeds.
 const SEEDS_PER_BUG: u64 = 480;
 /// Bugs that few seeds catch, with a seed to try first. An outdated one only costs time.
-const HINTS: [(Bug, u64); 7] = [
+const HINTS: [(Bug, u64); 8] = [
     (Bug::BelievesMaster, 68),
     (Bug::CutIsReused, 301),
     (Bug::EmptyIsPromoted, 52),
@@ -52,6 +52,7 @@ const HINTS: [(Bug, u64); 7] = [
     (Bug::LeadsUnrepaired, 13),
     (Bug::PromiseIsForgotten, 159),
     (Bug::RestartIsUnnoticed, 165),
+    (Bug::RingOutlivesCut, 263),
 ];
 
 #[test]
