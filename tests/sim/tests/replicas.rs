@@ -52,7 +52,7 @@ const HINTS: [(Bug, u64); 8] = [
     (Bug::LeadsUnrepaired, 13),
     (Bug::PromiseIsForgotten, 159),
     (Bug::RestartIsUnnoticed, 165),
-    (Bug::RingOutlivesCut, 263),
+    (Bug::RingOutlivesCut, 34),
 ];
 
 #[test]

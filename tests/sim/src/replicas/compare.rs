@@ -180,6 +180,11 @@ impl World {
     pub(super) fn check_start(&mut self, slave: usize, before: &Disk) -> Verdict {
         let one = &self.brokers[slave];
         let flushed = one.core.as_ref().map_or(0, |core| core.figures().flushed);
+        if one.disk.ring_file().is_some() {
+            return violation(format!(
+                "slave {slave} keeps a ring, whose units outlive a truncation"
+            ));
+        }
         let whole = whole_to(&one.disk, &self.judge);
         if flushed > whole && !one.disk.segments().is_empty() {
             return violation(format!("slave {slave} says that it has {flushed}, and has {whole}"));
