@@ -19,7 +19,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// See the module.
+/// The open file of a shard's ring.
 #[derive(Debug)]
 pub(super) struct StagingRing {
     path: PathBuf,

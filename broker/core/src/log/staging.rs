@@ -35,7 +35,7 @@ enum RingState {
     Open,
 }
 
-/// See the module.
+/// Whether the ring takes units, and how far they may be ahead of the flush.
 #[derive(Debug)]
 pub(super) struct Staging {
     state: RingState,

@@ -21,7 +21,7 @@ enum RingReport {
     Staged(u64, Result<u64, DiskError>),
 }
 
-/// See the module.
+/// The staging ring of a simulated disk.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Ring {
     file: Option<RingFile>,

@@ -11,7 +11,8 @@ use crate::log::error::OpenError;
 use crate::log::ring_file::StagedUnits;
 use crate::seam::LogFiles;
 
-/// See the module. After a crash meanwhile, the next start repeats it.
+/// Writes the staged units that the log lacks, and removes the ring.
+/// After a crash meanwhile, the next start repeats it.
 pub(crate) fn replay_ring(config: &ShardConfig, files: &mut dyn LogFiles) -> Result<(), OpenError> {
     let Some(file) = files.ring()? else { return Ok(()) };
     let staged = StagedUnits::read(&file, Some(config.log_id))?;

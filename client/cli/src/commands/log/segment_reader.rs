@@ -28,7 +28,7 @@ pub(super) fn staged_units(
     }
 }
 
-/// See the module.
+/// A segment's file, read together with the staged units that belong in it.
 pub(super) struct SegmentReader {
     pub(super) file: File,
     base: u64,
