@@ -10,7 +10,6 @@ use futures_util::future::join_all;
 use ringmq::Queue;
 use ringmq_gateway_rocketmq::codec::codes::{answer, request};
 use ringmq_gateway_rocketmq::codec::configs::GroupConfig;
-use ringmq_gateway_rocketmq::codec::fields::Fields;
 use ringmq_schema::names::check_group;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -223,14 +222,10 @@ async fn definitions(broker: &Broker, servers: &Servers) -> anyhow::Result<Defin
     let groups = link.json::<Groups>(request::GET_ALL_GROUPS).await?.subscription_group_table;
     let mut used_builtins = broker.has.used_builtins.clone();
     for topic in broker.builtin_topics() {
-        if !topics.contains_key(topic) || used_builtins.contains(topic) {
-            continue;
-        }
-        let fields = Fields::default().with("topic", topic);
-        let stats = link.ask(request::GET_TOPIC_STATS, fields, &[]).await?;
-        // Its keys are objects, so this is no JSON.
-        let stats = String::from_utf8_lossy(&stats.body);
-        if stats.split("\"maxOffset\":").skip(1).any(|rest| !rest.starts_with('0')) {
+        if topics.contains_key(topic)
+            && !used_builtins.contains(topic)
+            && link.has_had_messages(topic).await?
+        {
             used_builtins.insert(topic.to_owned());
         }
     }

@@ -11,7 +11,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | `source`, `requests`, `gather`, `records`, `system`, `cluster`, `waiting`, `failures` | read the source |
+//! | `source`, `requests`, `fastjson`, `gather`, `records`, `system`, `cluster`, `waiting`, `failures` | read the source |
 //! | `ledger`, `copies`, `targets` | read what has been copied |
 //! | `topics`, `copying`, `groups`, `delayed`, `handover` | copy; `tasks` runs them |
 //! | `check` | compares both clusters; `check/places` lists where the source can hold anything |
@@ -24,6 +24,7 @@ mod copying;
 mod delayed;
 mod errors;
 mod failures;
+mod fastjson;
 pub mod fuzzing;
 mod gather;
 mod groups;

@@ -1,6 +1,7 @@
 //! What the mirror asks a broker of RocketMQ. None of it changes a message or an offset there.
 
 use super::errors::code_of;
+use super::fastjson;
 use super::records::{self, Original};
 use super::source::Link;
 use super::system::CLIENT_PRODUCER_GROUP;
@@ -50,27 +51,26 @@ impl Offsets {
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct TopicStats {
-            offset_table: Vec<QueueStats>,
+            offset_table: BTreeMap<String, QueueStats>,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct QueueKey {
+            topic: String,
+            queue_id: u32,
         }
         #[derive(Deserialize)]
         #[serde(rename_all = "camelCase")]
         struct QueueStats {
-            topic: String,
-            queue_id: u32,
             consumer_offset: i64,
         }
-        // The keys of a table are objects. Merged with their values, they are a list of JSON.
-        let text = String::from_utf8_lossy(body)
-            .replace(":{{", ":[{")
-            .replace("}:{", ",")
-            .replace("}}}", "}]}");
-        let stats: BrokerStats = serde_json::from_str(&text)?;
+        let stats: BrokerStats = fastjson::parse(body)?;
         let mut offsets = Offsets::default();
         for (group, topics) in stats.consume_stats_list.into_iter().flatten() {
-            for queue in topics.into_iter().flat_map(|topic| topic.offset_table) {
-                let queues =
-                    offsets.offset_table.entry(format!("{}@{group}", queue.topic)).or_default();
-                queues.insert(queue.queue_id, queue.consumer_offset);
+            for (key, queue) in topics.into_iter().flat_map(|topic| topic.offset_table) {
+                let QueueKey { topic, queue_id } = serde_json::from_str(&key)?;
+                let queues = offsets.offset_table.entry(format!("{topic}@{group}")).or_default();
+                queues.insert(queue_id, queue.consumer_offset);
             }
         }
         Ok(offsets)
@@ -93,8 +93,11 @@ impl Offsets {
 impl Link {
     /// Asks for a body of JSON.
     pub(super) async fn json<T: DeserializeOwned>(&self, code: i32) -> anyhow::Result<T> {
-        let found = self.ask(code, Fields::default(), &[]).await?;
-        let read = serde_json::from_str(&strict(&found.body));
+        self.json_with(code, Fields::default()).await
+    }
+
+    async fn json_with<T: DeserializeOwned>(&self, code: i32, fields: Fields) -> anyhow::Result<T> {
+        let read = fastjson::parse(&self.ask(code, fields, &[]).await?.body);
         read.with_context(|| format!("the response of {} to request {code}", self.address))
     }
 
@@ -217,6 +220,23 @@ impl Link {
         Ok(String::from_utf8_lossy(&found.body).contains("\"clientId\""))
     }
 
+    /// Whether any queue of a topic has ever had a message.
+    pub(super) async fn has_had_messages(&self, topic: &str) -> anyhow::Result<bool> {
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct TopicStats {
+            offset_table: BTreeMap<String, QueueStats>,
+        }
+        #[derive(Deserialize)]
+        #[serde(rename_all = "camelCase")]
+        struct QueueStats {
+            max_offset: i64,
+        }
+        let fields = Fields::default().with("topic", topic);
+        let stats: TopicStats = self.json_with(request::GET_TOPIC_STATS, fields).await?;
+        Ok(stats.offset_table.values().any(|queue| queue.max_offset > 0))
+    }
+
     /// The offset of the next message of a queue.
     pub(super) async fn end(&self, queue: &Queue) -> anyhow::Result<u64> {
         self.offset(request::GET_MAX_OFFSET, of(queue)).await
@@ -309,29 +329,6 @@ fn number(found: &Frame, name: &str) -> anyhow::Result<u64> {
     Ok(number.max(0).unsigned_abs())
 }
 
-/// RocketMQ writes numbers that are keys without quotes. Adds those.
-fn strict(body: &[u8]) -> String {
-    let text = String::from_utf8_lossy(body);
-    let mut out = String::with_capacity(text.len() + 16);
-    let (mut is_text, mut is_escaped, mut number) = (false, false, None);
-    for character in text.chars() {
-        if !is_text && (character.is_ascii_digit() || character == '-') {
-            number.get_or_insert(out.len());
-        } else if let Some(begin) = number.take().filter(|_| character == ':') {
-            out.insert(begin, '"');
-            out.push('"');
-        }
-        out.push(character);
-        match character {
-            _ if is_escaped => is_escaped = false,
-            '\\' if is_text => is_escaped = true,
-            '"' => is_text = !is_text,
-            _ => {}
-        }
-    }
-    out
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)] // A failure here is the test's.
@@ -339,30 +336,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_numbers_that_are_keys_get_quotes() {
-        let text = r#"{"a":{0:"1:2",-1:[3,4],"5":6},"b\"{7:":8}"#;
-        assert_eq!(strict(text.as_bytes()), r#"{"a":{"0":"1:2","-1":[3,4],"5":6},"b\"{7:":8}"#);
-    }
-
-    #[test]
     fn a_negative_offset_is_none() {
-        let text = strict(br#"{"dataVersion":{},"offsetTable":{"t@g":{0:5,1:-1}}}"#);
-        let offsets: Offsets = serde_json::from_str(&text).unwrap();
+        let text = br#"{"dataVersion":{},"offsetTable":{"t@g":{0:5,1:-1}}}"#;
+        let offsets: Offsets = fastjson::parse(text).unwrap();
         let of = |id| offsets.get("g", &Queue::new("t", "b", id));
         assert_eq!([of(0), of(1), of(2)], [Some(5), None, None]);
-    }
-
-    #[test]
-    fn any_bytes_are_read_without_a_panic() {
-        let mut random = 88_172_645_463_325_252_u64;
-        for _ in 0..20_000 {
-            let mut next = || {
-                random = ringmq_schema::placement::mix(random);
-                b"{}[]:,\"\\-07a\xc3\xa4"[random as usize % 14]
-            };
-            let bytes: Vec<u8> = (0..12).map(|_| next()).collect();
-            let text = strict(&bytes);
-            assert_eq!(text.replace('"', ""), String::from_utf8_lossy(&bytes).replace('"', ""));
-        }
     }
 }

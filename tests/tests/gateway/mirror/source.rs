@@ -121,7 +121,11 @@ impl SourceState {
             30 => (0, json!({ "offset": end.to_string() }), Vec::new()),
             31 => (0, json!({ "offset": "0" }), Vec::new()),
             60 => success(vec![0; 56]),
-            202 => success(json!({ "maxOffset": end }).to_string().into()),
+            202 => {
+                let key = json!({ "brokerName": "r", "queueId": 0, "topic": queue.0 });
+                let value = json!({ "maxOffset": end });
+                success(format!(r#"{{"offsetTable":{{{key}:{value}}}}}"#).into())
+            }
             203 => failure(206),
             _ if self.bodies.contains_key(&code) => success(self.bodies[&code].to_string().into()),
             _ => {
