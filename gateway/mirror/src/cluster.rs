@@ -7,7 +7,7 @@ use super::source::{Link, Servers};
 use super::system;
 use anyhow::anyhow;
 use futures_util::future::join_all;
-use ringmq::Queue;
+use ringmq::{GroupSettings, Queue};
 use ringmq_gateway_rocketmq::codec::codes::{answer, request};
 use ringmq_gateway_rocketmq::codec::configs::GroupConfig;
 use ringmq_schema::names::check_group;
@@ -170,14 +170,22 @@ impl Cluster {
             .filter_map(move |broker| Some((broker, broker.has.topics.get(topic)?)))
     }
 
-    /// The groups of users whose names are valid here, as the first broker that has one sets it. `own` is the mirror's.
-    pub(super) fn groups(&self, own: &str) -> BTreeMap<&str, &GroupConfig> {
-        let all = self.brokers.values().rev().flat_map(|broker| &broker.has.groups);
-        all.map(|(name, config)| (&**name, config))
-            .filter(|(name, _)| {
-                *name != own && !system::is_group(name) && check_group(name).is_ok()
-            })
+    /// The groups of users whose names are valid here. `own` is the mirror's.
+    pub(super) fn groups(&self, own: &str) -> BTreeSet<&str> {
+        let all = self.brokers.values().flat_map(|broker| broker.has.groups.keys());
+        all.map(String::as_str)
+            .filter(|name| *name != own && !system::is_group(name) && check_group(name).is_ok())
             .collect()
+    }
+
+    /// The settings of a group on the first broker that has it. It is orderly if any broker says so: one that
+    /// joins the source creates the group with defaults.
+    pub(super) fn group_settings(&self, group: &str) -> GroupSettings {
+        let configs = self.brokers.values().filter_map(|broker| broker.has.groups.get(group));
+        let mut all = configs.map(|config| config.settings(GroupSettings::default()));
+        let mut settings = all.next().unwrap_or_default();
+        settings.orderly |= all.any(|other| other.orderly);
+        settings
     }
 }
 

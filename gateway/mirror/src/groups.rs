@@ -14,14 +14,11 @@ use super::requests::Offsets;
 use super::targets::TargetKind;
 use futures_util::{StreamExt, stream};
 use ringmq::{ErrorKind, GroupSettings, GroupSpec, Queue, SeekTo};
-use ringmq_gateway_rocketmq::codec::configs::GroupConfig;
 use ringmq_schema::names::check_group;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 /// Offsets that are translated at the same time.
 const AT_ONCE: usize = 16;
-/// Ends the ledger's entry of an orderly group.
-const ORDERLY: &str = " orderly";
 
 /// The offsets on each broker of the source that has responded.
 pub(super) type AllOffsets<'a> = BTreeMap<&'a str, &'a Offsets>;
@@ -33,7 +30,7 @@ pub(super) fn consumed<'a>(
     offsets: &AllOffsets<'_>,
 ) -> BTreeMap<&'a str, BTreeSet<&'a str>> {
     let topics = cluster.topics(&cx.options.topics);
-    let groups = cluster.groups(&cx.options.source.group).into_keys();
+    let groups = cluster.groups(&cx.options.source.group).into_iter();
     let mut all: BTreeMap<_, _> = groups.map(|group| (group, BTreeSet::new())).collect();
     for (group, topic, _) in offsets.values().flat_map(|offsets| offsets.all()) {
         all.get_mut(group).into_iter().for_each(|of| of.extend(topics.get(topic)));
@@ -106,9 +103,11 @@ impl Groups {
                 );
             }
         }
-        let configs = cluster.groups(&cx.options.source.group);
         for (group, topics) in consumed(cx, &cluster, offsets) {
-            if errors.note(self.copy_settings(cx, configs[group]).await).is_none() {
+            if errors
+                .note(self.copy_settings(cx, group, cluster.group_settings(group)).await)
+                .is_none()
+            {
                 continue;
             }
             let mut by_target: BTreeMap<Queue, Vec<Consumed>> = BTreeMap::new();
@@ -153,15 +152,19 @@ impl Groups {
     }
 
     /// Creates a group, or applies what has changed in the source. Settings that somebody chose here stay.
-    async fn copy_settings(&mut self, cx: &Context, config: &GroupConfig) -> anyhow::Result<()> {
-        let (name, wanted) = (&*config.group_name, config.settings(GroupSettings::default()));
+    async fn copy_settings(
+        &mut self,
+        cx: &Context,
+        name: &str,
+        wanted: GroupSettings,
+    ) -> anyhow::Result<()> {
         if self.settings.get(name) == Some(&wanted) {
             return Ok(());
         }
         // Operators disable a group in the source to stop its old consumers, so that is copied only once.
         let retries = format!("{} {:?}", wanted.max_attempts, wanted.retry);
-        let summary = format!("{retries}{}", if wanted.orderly { ORDERLY } else { "" });
         let known = cx.ledger.get::<String>(Key::Group(name))?;
+        let was_orderly = cx.ledger.get(Key::Orderly(name))?.unwrap_or(false);
         match cx.admin.describe_group(name).await {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 cx.admin.create_group(GroupSpec::new(name).settings(wanted.clone())).await?;
@@ -170,20 +173,20 @@ impl Groups {
                 let settings = described?.settings;
                 let GroupSettings { max_attempts, retry, .. } = GroupSettings::default();
                 let has_defaults = settings.max_attempts == max_attempts && settings.retry == retry;
-                if known
-                    .as_ref()
-                    .map_or(has_defaults, |known| known.trim_end_matches(ORDERLY) != retries)
-                {
+                if known.as_ref().map_or(has_defaults, |known| *known != retries) {
                     let spec = GroupSpec::new(name).max_attempts(wanted.max_attempts);
                     cx.admin.update_group(spec.retry(wanted.retry.clone())).await?;
                 }
-                if known.as_ref().is_some_and(|known| known.ends_with(ORDERLY)) != wanted.orderly {
+                if was_orderly != wanted.orderly {
                     cx.admin.update_group(GroupSpec::new(name).orderly(wanted.orderly)).await?;
                 }
             }
         }
-        if known.as_ref() != Some(&summary) {
-            cx.ledger.put(Key::Group(name), &summary).await?;
+        if known.as_ref() != Some(&retries) {
+            cx.ledger.put(Key::Group(name), &retries).await?;
+        }
+        if was_orderly != wanted.orderly {
+            cx.ledger.put(Key::Orderly(name), &wanted.orderly).await?;
         }
         self.settings.insert(name.to_owned(), wanted);
         Ok(())

@@ -68,8 +68,10 @@ pub(super) enum Key<'a> {
     Broker(&'a str),
     /// The [`Assignment`] of a source queue.
     Queue(&'a Queue),
-    /// The settings that a group had in the source when they were copied.
+    /// The retry settings that a group had in the source when they were copied.
     Group(&'a str),
+    /// Whether a group was orderly in the source when that was copied.
+    Orderly(&'a str),
     /// A group's offset in a source queue when it was translated, for the topic with this ID here.
     Offset(&'a str, &'a Queue, u32),
     /// A group's retry, by the message's name and its deliveries so far.
@@ -87,6 +89,7 @@ impl Key<'_> {
             Key::Broker(name) => format!("broker/{name}"),
             Key::Queue(queue) => format!("queue/{}", of(queue)),
             Key::Group(name) => format!("group/{name}"),
+            Key::Orderly(name) => format!("orderly/{name}"),
             Key::Offset(group, queue, topic_id) => {
                 format!("offset/{group}/{}/{topic_id}", of(queue))
             }

@@ -172,7 +172,7 @@ impl Tasks<'_> {
     async fn check_targets(&self) -> anyhow::Result<()> {
         let cx = self.copying.cx;
         let (deleted, cluster) = (cx.targets.deleted().await, cx.cluster());
-        let has_group = |name: &str| cluster.groups(&cx.options.source.group).contains_key(name);
+        let has_group = |name: &str| cluster.groups(&cx.options.source.group).contains(name);
         for (kind, name) in deleted {
             let (kind, is_in_source) = match (kind, group_of(&name)) {
                 (TargetKind::Group, _) => ("group", has_group(&name)),

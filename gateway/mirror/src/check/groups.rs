@@ -1,4 +1,4 @@
-//! Checks a consumer group: its offsets, its retries and dead letters, and where its consumers are.
+//! Checks a consumer group: its order, its offsets, its retries and dead letters, and where its consumers are.
 
 use super::super::context::Context;
 use super::super::copies::{self, Consumed, Mark, translate};
@@ -9,7 +9,7 @@ use super::super::ledger::Key;
 use super::places::{self, SourcePlace, Verdict};
 use super::report::{ANY, Comparison, GroupComparison, LATER, NONE, STOP, Step};
 use super::topics::Topic;
-use ringmq::Queue;
+use ringmq::{ErrorKind, Queue};
 use std::collections::{BTreeSet, HashMap};
 
 /// What a group has left in the source, on all brokers.
@@ -98,6 +98,21 @@ impl Left {
         );
         out.add(NONE, "retry_topic", self.used.contains(&places::RETRIES).into(), text);
     }
+}
+
+/// Checks a group that is orderly in the source.
+pub(super) async fn orderly(cx: &Context, group: &str, out: &mut Comparison) -> anyhow::Result<()> {
+    let remedy = match cx.admin.describe_group(group).await {
+        Ok(here) if here.settings.orderly => return Ok(()),
+        Ok(_) => format!("run `ringmq group alter {group} --orderly on`"),
+        Err(error) if error.kind() == ErrorKind::NotFound => "start the mirror".to_owned(),
+        Err(error) => return Err(error.into()),
+    };
+    let text = format!(
+        "group {group} is orderly only in the source, so its gRPC consumers can get messages out of order here: {remedy}"
+    );
+    out.add(ANY, "order", 1, text);
+    Ok(())
 }
 
 /// The source offset of each group and queue when the check began.

@@ -166,6 +166,9 @@ impl Rounds {
                 is_in_source.into(),
                 format!("group {group} still has consumers in the source"),
             );
+            if cluster.group_settings(group).orderly {
+                groups::orderly(cx, group, out).await?;
+            }
             for topic in topics {
                 groups::offsets(
                     cx,
@@ -299,7 +302,7 @@ fn broadcasts(
         offsets.values().flat_map(|it| it.all()).map(|(group, ..)| group).collect();
     for group in cluster
         .groups(&cx.options.source.group)
-        .into_keys()
+        .into_iter()
         .filter(|group| !committing.contains(group))
     {
         // The first heartbeat of any consumer creates the retry topic, which outlasts the connection.

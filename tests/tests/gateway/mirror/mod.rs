@@ -5,7 +5,7 @@
 mod source;
 
 use ringmq::{GroupSpec, Message, Queue, TopicSpec};
-use ringmq_tests::cli::{Ran, ringmq};
+use ringmq_tests::cli::{self, Ran, ringmq};
 use ringmq_tests::mirror::{CheckReport, batch};
 use ringmq_tests::site::{Site, read_topic};
 use serde_json::json;
@@ -68,6 +68,14 @@ impl Migration {
             report.0
         );
         report
+    }
+
+    /// Runs the command that a report advises.
+    #[track_caller]
+    fn follow(&self, report: &CheckReport) {
+        let findings = report.0["findings"].to_string();
+        let command = findings.split('`').find_map(|part| part.strip_prefix("ringmq ")).unwrap();
+        cli::json(&self.site.namesrv(), &format!("{command} --yes"));
     }
 
     /// The bodies in a topic with one queue that the group `g` is still to consume.
@@ -283,6 +291,27 @@ fn the_orderly_setting_of_a_group_is_copied_and_followed() {
         migration.copy("");
         assert_eq!(is_orderly(), orderly);
     }
+    // A new broker, whose name comes first, has created the group with defaults.
+    let added = MockSource::start(migration.site.runtime());
+    source.state().body(106)["brokerAddrTable"]["a"] =
+        json!({ "cluster": "trade", "brokerAddrs": { "0": added.address.to_string() } });
+    migration.copy("");
+    assert!(is_orderly());
+}
+
+#[test]
+fn a_group_that_is_orderly_only_in_the_source_blocks_its_consumers() {
+    let (migration, source) = Migration::of(|_| {});
+    for group in ["g", "new"] {
+        source.state().group(group)["consumeMessageOrderly"] = true.into();
+    }
+    assert!(migration.check("--before consumers", &[("order", 2)]).says("start the mirror"));
+    migration.copy("");
+    // The mirror leaves alone what was changed here.
+    cli::json(&migration.site.namesrv(), "group alter g --orderly off");
+    migration.copy("");
+    migration.follow(&migration.check("--before consumers", &[("order", 1)]));
+    migration.expect_complete();
 }
 
 #[test]
