@@ -337,14 +337,12 @@ impl Inventory<'_> {
             {
                 let text = format!(
                     "group {group} has consumed {sum} messages of {topic} on broker {name}. That offset is \
-                     not copied, so it may get them again"
+                     not copied. Before its consumers start here, run `ringmq group reset {group} --topic {topic} \
+                     --to first`: they may then repeat messages, but skip none"
                 );
-                out.left_behind(
-                    places::DEAD_LETTER_OFFSETS,
-                    "repeats",
-                    sum.max(0).unsigned_abs(),
-                    text,
-                );
+                // Also at offset 0: without an offset, a consumer may start behind the copies.
+                let count = sum.max(1).unsigned_abs();
+                out.left_behind(places::DEAD_LETTER_OFFSETS, "repeats", count, text);
             }
         }
         for group in skipped.difference(self.groups) {

@@ -177,7 +177,7 @@ fn a_backlog_whose_copies_are_gone_blocks_until_it_is_consumed_in_the_source() {
 
 #[test]
 fn an_offset_in_a_dead_letter_topic_is_reported_before_its_consumers_move() {
-    let (migration, _source) = Migration::of(|source| {
+    let (migration, source) = Migration::of(|source| {
         source.list("%DLQ%g", 1);
         (0..8).for_each(|number| source.store("%DLQ%g", 0, &number.to_string(), "RETRY_TOPIC=t"));
         source.group("repair");
@@ -186,6 +186,14 @@ fn an_offset_in_a_dead_letter_topic_is_reported_before_its_consumers_move() {
     });
     let report = migration.check("--before consumers", &[("dead-letter-offsets", 5)]);
     assert_eq!(report.places("copied"), "dead-letters,offsets");
+    migration.follow(&report);
+    let letters = Queue::new("%DLQ%g", "broker-a", 0);
+    let committed = migration
+        .site
+        .run(async |client| client.group_access("repair").committed(&letters).await.unwrap());
+    assert_eq!(committed, Some(0));
+    source.state().commit("repair", "%DLQ%g", 0);
+    migration.check("--before consumers", &[("dead-letter-offsets", 1)]);
 }
 
 #[test]
