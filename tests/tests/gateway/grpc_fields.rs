@@ -134,6 +134,23 @@ fn the_first_grpc_send_creates_its_topic_and_a_route_request_does_not() {
 }
 
 #[test]
+fn a_tag_or_key_of_16_kib_is_refused_with_the_limit() {
+    let site = gateway_site(&[]);
+    topic(&site, "t", 1);
+    let client = &mut client(&site);
+    for tag_or_key in [1, 2] {
+        let mut send = |bytes: usize| {
+            let system = Fields::new().text(tag_or_key, "x".repeat(bytes)).text(3, "id");
+            let message = Fields::new().name(1, "t").part(3, &system.number(6, NORMAL));
+            client.ask("SendMessage", &Fields::new().part(1, &message.text(4, "body")))
+        };
+        assert_eq!(code(&send(16_000)), OK);
+        let error = send(16 << 10).get_part(1).get_text(2);
+        assert!(error.contains("16384"), "{error}");
+    }
+}
+
+#[test]
 fn clients_of_lite_topics_are_refused() {
     let site = gateway_site(&[]);
     let client = &mut client(&site);

@@ -100,6 +100,20 @@ fn sql_filters_see_the_sharding_key_and_may_have_comments() {
 }
 
 #[test]
+fn a_pull_returns_as_many_messages_as_it_asks_for() {
+    let site = gateway_site(&[]);
+    let broker = &mut topic(&site, "t", 1);
+    for _ in 0..51 {
+        ok(send(broker, "0", "a=1"));
+    }
+    let pull =
+        "consumerGroup=g&topic=t&queueId=0&queueOffset=0&sysFlag=4&subscription=*&maxMsgNums=50";
+    let pulled = ok(call(broker, PULL, pull));
+    assert_eq!(stored(&pulled.body).len(), 50);
+    assert_eq!(pulled.number("nextBeginOffset"), 50);
+}
+
+#[test]
 fn a_group_reads_an_added_queue_from_its_first_message() {
     let site = gateway_site(&["--young-queue-messages=1"]);
     let broker = &mut topic(&site, "t", 2);
@@ -186,6 +200,10 @@ fn fields_that_would_change_delivery_are_honoured_or_refused_by_name() {
     ok(create("topic=%DLQ%g&perm=6"));
     ok(create("topic=%RETRY%g&perm=6"));
     refused(create("topic=%DLQ%g&perm=2"), "%DLQ%g");
+    for topic in ["%DLQ%g", "%RETRY%g"] {
+        let parked = format!("topic={topic}&queueId=0&sysFlag=0&flag=0&bornTimestamp=1");
+        refused(call(broker, SEND, &parked), topic);
+    }
     refused(call(broker, CREATE_TOPIC, "topic=t&readQueueNums=1&writeQueueNums=0"), "queues");
     refused(call(broker, MAX_OFFSET, "topic=t&queueId=9"), "queue");
     refused(put_group(broker, &json!({ "groupName": "g", "retryQueueNums": 0 })), "retryQueueNums");
