@@ -65,6 +65,24 @@ fn a_directory_without_direct_io_serves_on_both_runtimes() {
     }
 }
 
+/// Some virtual machines have such CPUs. The mocked files are in a mount namespace of the broker alone.
+#[test]
+fn a_pinned_broker_starts_on_cpus_without_a_package_id() {
+    let folder = tempfile::tempdir().unwrap();
+    let unknown = folder.path().join("package_id");
+    std::fs::write(&unknown, "-1\n").unwrap();
+    let script = r#"for id in /sys/devices/system/cpu/cpu*/topology/physical_package_id; do
+        mount --bind "$0" "$id"; done; exec "$@""#;
+    let options = BrokerOptions::new("broker-a", &folder.path().join("data"));
+    let options = options.with("--runtime", "io_uring").with("--pin", "true");
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-ec", script]).arg(unknown);
+    command.arg(binary("ringmq-broker")).args(options.args());
+    let broker = Process::try_run("broker-a", command).unwrap();
+    Wire::connect(broker.address(), 0).unwrap();
+    assert_eq!(broker.terminate(), Some(0));
+}
+
 /// The usual limit of an ordinary user is 8 MiB, which one may not raise and all processes of a user share.
 #[test]
 fn more_executors_than_the_locked_memory_allows_become_fewer() {
