@@ -3,8 +3,10 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use crate::desk::{Desk, Files, Limited, Random, START, config, numbers, run};
+use crate::replicas::Slave;
 use ringmq_core::{
-    Follower, Format, Input, LogFiles, Outbox, Replication, Shard, ShardConfig, StagedUnits,
+    DiskError, Follower, Format, Input, LogFiles, Outbox, Replication, Shard, ShardConfig,
+    StagedUnits,
 };
 use ringmq_schema::consume::FetchQueue;
 use ringmq_schema::error::Status;
@@ -280,4 +282,28 @@ fn a_corrupt_or_foreign_ring_is_refused_and_kept() {
         assert!(opened.unwrap_err().to_string().contains("staging.ring"));
         assert!(files.ring().unwrap().is_some());
     }
+}
+
+#[test]
+fn staged_messages_count_as_lag_and_a_failed_master_sends_them() {
+    let mut sender = Sender::new(ShardConfig { tail_cache_bytes: 16 << 10, ..config() });
+    let mut slave = Slave::open(Files::default(), sender.desk.now);
+    slave.link(&mut sender.desk);
+    slave.pass(&mut sender.desk, 1000);
+    // More responses than the slave has asked for.
+    for _ in 0..40 {
+        sender.desk.produce(sender.topic, 0, &run(sender.topic, 0, 1, 1, 10), 1, Flush::Async);
+        sender.desk.handle(Input::TurnEnd);
+    }
+    let master = &mut sender.desk;
+    let staged = master.shard.figures().appended;
+    assert_eq!(master.shard.figures().replica_lag_bytes, 40 * 4096);
+
+    master.hold_writes = true;
+    master.advance(100);
+    let write = master.held.remove(0);
+    let error = DiskError { operation: "write".to_owned(), reason: "I/O error".to_owned() };
+    master.handle(Input::Written { write, result: Err(error) });
+    slave.pass(master, 300);
+    assert_eq!(slave.follower.figures().flushed, staged);
 }

@@ -352,6 +352,12 @@ impl<M: Memory> Log<M> {
         self.units.get(self.taken).map_or(self.ends.next(), |unit| LogPosition(unit.position))
     }
 
+    /// Where the log continues after what survives `kill -9`, and so may be acknowledged.
+    pub(crate) fn staged_to(&self) -> LogPosition {
+        let index = self.units.partition_point(|unit| unit.position < self.staged());
+        self.units.get(index).map_or(self.ends.next(), |unit| LogPosition(unit.position))
+    }
+
     /// End of what is acknowledged and may be read.
     pub(crate) fn watermark(&self) -> u64 {
         self.ends.watermark().0

@@ -321,7 +321,7 @@ impl Replicas {
 
     /// What is known of each slave.
     pub(crate) fn states<M: Memory>(&self, cx: &Context<M>) -> Vec<SlaveState> {
-        let (written, now_us) = (cx.log.written_to(), cx.now.mono_us);
+        let staged = cx.log.staged_to();
         let state = |(replica, slave): (&u32, &Slave)| SlaveState {
             replica: *replica,
             address: slave.address.clone(),
@@ -329,8 +329,8 @@ impl Replicas {
                 Some(members) => members.is_approved(*replica),
                 None => slave.standing == Standing::Member,
             },
-            behind_bytes: written.bytes_beyond(slave.flushed),
-            behind_ms: slave.behind_us(now_us) / 1000,
+            behind_bytes: staged.bytes_beyond(slave.flushed),
+            behind_ms: slave.behind_us(cx.now.mono_us) / 1000,
         };
         self.slaves.iter().map(state).collect()
     }

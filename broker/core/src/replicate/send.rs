@@ -38,7 +38,7 @@ pub(super) fn send_end<M: Memory>(cx: &Context<M>) -> LogPosition {
     // A restart must find the epoch of whatever a slave has.
     match cx.epoch_is_durable && cx.log.failed().is_none() {
         true => cx.log.closed_to(),
-        false => cx.log.written_to(),
+        false => cx.log.staged_to(),
     }
 }
 
@@ -105,7 +105,7 @@ impl Slave {
             self.is_after_unit = part.gap == 0;
         }
         self.cursor = part.next;
-        self.answered(self.cursor >= cx.log.ends().written(), cx.now);
+        self.answered(self.cursor >= cx.log.ends().staged(), cx.now);
     }
 
     fn read_on<M: Memory>(
