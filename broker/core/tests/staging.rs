@@ -247,8 +247,39 @@ fn a_ring_that_a_restore_has_left_overwrites_nothing_durable() {
     let backup = sender.desk.files.deep_copy();
     assert!((0..5).all(|_| sender.send(10)));
     let mut restored = Sender { desk: Desk::open(small(), backup), topic: sender.topic, sent: 1 };
-    assert!((0..3).all(|_| restored.send_as(Flush::Sync, 16_000)));
-    assert_eq!(restored.survivors(restored.with_ring(sender.ring())), restored.sent);
+    // No later unit says that the last one is durable.
+    for _ in 0..3 {
+        assert!(restored.send_as(Flush::Sync, 16_000));
+        assert_eq!(restored.survivors(restored.with_ring(sender.ring())), restored.sent);
+    }
+}
+
+#[test]
+fn a_ring_that_is_newer_than_its_segments_is_a_torn_tail() {
+    let mut sender = Sender::new(small());
+    let copy = sender.desk.files.deep_copy();
+    for _ in 0..20 {
+        assert!(sender.send_as(Flush::Sync, 16_000) && sender.send(10));
+        copy.3.replace(Some(sender.ring()));
+        assert_eq!(sender.survivors(copy.deep_copy()), 1);
+        assert!(Desk::open(small(), copy.deep_copy()).shard.figures().torn_bytes > 0);
+    }
+}
+
+#[test]
+fn corruption_of_the_last_durable_unit_costs_no_staged_message() {
+    let mut sender = Sender::new(small());
+    let position = sender.desk.shard.figures().appended;
+    assert!(sender.send_as(Flush::Sync, 6000) && sender.send(10));
+    for (at, bytes) in [(0, UNIT_HEADER_BYTES), (32, 500), (4096, 512)] {
+        let files = sender.desk.files.deep_copy();
+        files.write(position + at, &vec![0xa5; bytes]);
+        let mut desk = Desk::open(small(), files);
+        assert_eq!(desk.shard.damage().len(), 1);
+        let fetch = desk.fetch(&[FetchQueue::new(sender.topic, 0, 2, 0, 0, 0)], 0);
+        desk.handle(Input::TurnEnd);
+        assert_eq!(numbers(&desk.take(fetch).unwrap().run), [2]);
+    }
 }
 
 #[test]

@@ -25,5 +25,8 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| {
     let mut ring = RingLayout { log_id: 1, key: 0, bytes: file.bytes }.header();
     ring.resize(4096, 0);
     ring.extend_from_slice(&segment);
-    StagedUnits::read(&ring, None).expect("the header is whole").overlay(0, &mut segment);
+    let mut staged = StagedUnits::read(&ring, None).expect("the header is whole");
+    let _ =
+        staged.reconcile(&[file], |_, position, out| read(position, out).then_some(()).ok_or(()));
+    staged.overlay(0, &mut segment);
 });

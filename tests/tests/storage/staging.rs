@@ -74,15 +74,40 @@ fn first_segment(data: &Path) -> PathBuf {
     data.join("shard-0000/00000000000000000000.log")
 }
 
+/// The output of `ringmq log`, if it succeeds.
+fn log(verb: &str, paths: &[&Path]) -> Option<String> {
+    let mut command = std::process::Command::new(binary("ringmq"));
+    let output = command.arg("log").args(verb.split(' ')).args(paths).output().unwrap();
+    output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+}
+
+#[test]
+fn tools_and_the_broker_ignore_a_ring_that_does_not_continue_the_log() {
+    let folder = tempfile::tempdir().unwrap();
+    let [data, older, continued] =
+        ["data", "older", "continued"].map(|name| folder.path().join(name));
+    let broker = options(&data).start();
+    let mut sender = Sender::new(&broker);
+    log("copy", &[&data, &older]).unwrap();
+    sender.wire.create_topic("durable", 1).unwrap();
+    log("copy", &[&data, &continued]).unwrap();
+    (0..5).for_each(|_| sender.stage(&data));
+    broker.kill();
+    options(&continued).start().kill();
+    for backup in [older, continued] {
+        let dump = log("dump", &[&first_segment(&backup)]).unwrap();
+        fs::copy(ring(&data), ring(&backup)).unwrap();
+        assert_eq!(log("dump", &[&first_segment(&backup)]), Some(dump));
+        log("verify", &[&backup]).unwrap();
+        assert_eq!(sender.stored(&options(&backup)), 0);
+        log("verify", &[&backup]).unwrap();
+    }
+}
+
 #[test]
 fn tools_backups_moves_and_salvage_include_the_ring() {
     let folder = tempfile::tempdir().unwrap();
     let [data, copy, disk] = ["data", "copy", "disk"].map(|name| folder.path().join(name));
-    let log = |verb: &str, paths: &[&Path]| {
-        let mut command = std::process::Command::new(binary("ringmq"));
-        let output = command.arg("log").args(verb.split(' ')).args(paths).output().unwrap();
-        output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
-    };
     let broker = options(&data).start();
     let mut sender = Sender::new(&broker);
     sender.stage(&data);

@@ -31,7 +31,7 @@ impl<M: Memory> Follower<M> {
         check_config(&config)?;
         let ids = (config.log_id, config.replication.replica_id);
         let mut page = PageFile::open(files, ids)?;
-        replay_ring(&config, files)?;
+        let unreplayed_bytes = replay_ring(&config, files)?;
         let has_crashed = page.exists && page.page.leads;
         let cut_bytes = finish_cut(&mut page, files)?;
         let Copied { segments, end, epoch, torn_bytes, has_torn_tail, last_hole } =
@@ -56,6 +56,7 @@ impl<M: Memory> Follower<M> {
         if has_lost_end {
             readers.await_master();
         }
+        let torn_bytes = torn_bytes + unreplayed_bytes;
         let figures = Figures { torn_bytes, cut_bytes, ..Figures::default() };
         Ok(Follower {
             config,

@@ -96,6 +96,8 @@ impl Limits {
     }
 }
 
+/// No unit is longer: the broker's `unit_bytes` is at most 16 MiB, and a batch is far shorter.
+pub(crate) const UNIT_BYTES_MAX: u64 = 64 << 20;
 /// Pause before a segment that could not be created is tried again.
 const SEGMENT_RETRY_US: u64 = 1_000_000;
 

@@ -10,9 +10,10 @@
 //! padding. The key keeps out the image of a unit in an old message body. The length keeps out a unit
 //! that old padding, which has no checksum, would end early.
 
-use crate::log::check_unit;
 use crate::log::error::OpenError;
-use crate::seam::{BLOCK_BYTES, Block, StagedUnit};
+use crate::log::salvage::intact_records;
+use crate::log::{UNIT_BYTES_MAX, check_unit, is_of};
+use crate::seam::{BLOCK_BYTES, Block, SegmentFile, StagedUnit};
 use ringmq_schema::checksum::crc32;
 use ringmq_schema::record::{self, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::{FromBytes as _, IntoBytes as _};
@@ -104,11 +105,26 @@ fn restore(ring: &[u8], header: &UnitHeader, used: usize) -> Option<Vec<u8>> {
     (end == used).then_some(unit)
 }
 
+/// Whether these bytes of the log are units of this epoch up to their end, with corrupt headers.
+fn are_corrupt_units(position: u64, bytes: &[u8], epoch: u32) -> bool {
+    let has_corrupt_header = position > 0
+        && UnitHeader::read(bytes).is_none()
+        && UnitHeader::ref_from_prefix(bytes).is_ok_and(|(it, _)| it.position.get() == position);
+    has_corrupt_header
+        || intact_records(position, bytes).last().is_some_and(|last| {
+            let header = last.header;
+            let end = header.position.get() - position + u64::from(header.prefix.length.get());
+            header.epoch.get() == epoch && end as usize + BLOCK_BYTES > bytes.len()
+        })
+}
+
 /// The intact units of a ring that the log may lack.
 #[derive(Debug, Clone, Default)]
 pub struct StagedUnits {
     /// With their positions, in order.
     pub(crate) units: Vec<(u64, Vec<u8>)>,
+    /// Up to where the log was durable, according to the ring.
+    flushed: u64,
 }
 
 impl StagedUnits {
@@ -128,7 +144,70 @@ impl StagedUnits {
         let intact = headers.iter().filter_map(|(header, used)| {
             Some((header.position.get(), restore(ring, header, *used)?))
         });
-        Ok(StagedUnits { units: intact.collect() })
+        Ok(StagedUnits { units: intact.collect(), flushed })
+    }
+
+    /// Keeps only the units that continue the log in these segments. Copying files can pair a ring with
+    /// an older log, or with one that another run has continued: then none is kept.
+    ///
+    /// `read` fills a buffer from a position in the segment with this index. Returns how many bytes were
+    /// dropped because the log ends too early.
+    pub fn reconcile<E>(
+        &mut self,
+        segments: &[SegmentFile],
+        mut read: impl FnMut(usize, u64, &mut [u8]) -> Result<(), E>,
+    ) -> Result<u64, E> {
+        let Some(&last) = self.units.last().and_then(|(_, unit)| UnitHeader::read(unit)) else {
+            return Ok(0);
+        };
+        let ring_end = last.position.get() + u64::from(last.unit_bytes.get());
+        // The search begins before the last unit that the ring knows to be durable.
+        let previous = segments.iter().rposition(|segment| segment.base < self.flushed);
+        let from = self.flushed.saturating_sub(UNIT_BYTES_MAX);
+        let from = previous.map_or(0, |index| from.max(segments[index].base));
+        let mut log_end = from;
+        let mut log_flushed = 0;
+        let mut bytes = [0; UNIT_HEADER_BYTES];
+        for (index, segment) in segments.iter().enumerate() {
+            let end = segment.base.saturating_add(segment.bytes);
+            let mut position = from.max(segment.base);
+            while end.saturating_sub(position) >= BLOCK_BYTES as u64 && log_flushed < ring_end {
+                read(index, position, &mut bytes)?;
+                let header = UnitHeader::read(&bytes).filter(|header| {
+                    is_of(header, last.log_id.get(), last.shard.get(), position)
+                        && header.epoch.get() >= last.epoch.get()
+                        && header.unit_bytes.get() > 0
+                });
+                match header {
+                    Some(header)
+                        if (header.epoch, header.epoch_id) == (last.epoch, last.epoch_id) =>
+                    {
+                        position = position.saturating_add(header.unit_bytes.get().into());
+                        log_end = position;
+                        log_flushed = log_flushed.max(header.flushed.get());
+                    }
+                    Some(_) => log_flushed = u64::MAX,
+                    // The log ends here, or has a hole. No hole takes the first unit of a segment.
+                    None if position >= ring_end => break,
+                    None => position += BLOCK_BYTES as u64,
+                }
+            }
+        }
+        self.units.retain(|(position, _)| *position >= log_flushed);
+        if log_end >= self.flushed {
+            return Ok(0);
+        }
+        // Corruption of the last durable unit must not cost the messages after it.
+        if let Some(index) = previous
+            && self.flushed - segments[index].base <= segments[index].bytes
+        {
+            let mut gap = vec![0; (self.flushed - log_end) as usize];
+            read(index, log_end, &mut gap)?;
+            if are_corrupt_units(log_end, &gap, last.epoch.get()) {
+                return Ok(0);
+            }
+        }
+        Ok(self.units.drain(..).map(|(_, unit)| unit.len() as u64).sum())
     }
 
     /// Puts the units into `out`, which was read from the log at `position`.

@@ -1,6 +1,6 @@
 //! Walks over segments: takes bytes and reports events.
 
-use crate::log::check_unit;
+use crate::log::{UNIT_BYTES_MAX, check_unit};
 use crate::seam::{BLOCK_BYTES, SegmentFile};
 use ringmq_schema::record::{self, Kind, Prefix, RecordRef, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::FromBytes;
@@ -8,8 +8,6 @@ use std::ops::ControlFlow;
 
 /// Bytes read at once. Sequential reads of this size reach the speed of the disk.
 const WINDOW_BYTES: usize = 4 << 20;
-/// No unit is longer: the broker's `unit_bytes` is at most 16 MiB, and a batch is far shorter.
-const UNIT_BYTES_MAX: u64 = 64 << 20;
 
 /// Fills a buffer with the bytes from a position on, which lie in one segment. Returns false if
 /// they cannot be read.

@@ -164,7 +164,7 @@ impl<M: Memory> Shard<M> {
         check_config(&config)?;
         let ids = (config.log_id, config.replication.replica_id);
         let mut page = PageFile::open(files, ids)?;
-        recovery::replay_ring(&config, files)?;
+        let unreplayed_bytes = recovery::replay_ring(&config, files)?;
         match page.page.task {
             Task::None => {}
             // It was promoted meanwhile. Everything that all replicas had lies before the cut.
@@ -187,6 +187,7 @@ impl<M: Memory> Shard<M> {
             named,
             ..
         } = recovered;
+        let torn_bytes = torn_bytes + unreplayed_bytes;
         let elected = config.replication.elected.as_ref();
         let epoch = elected.map_or(epoch, |elected| elected.epoch.max(epoch));
         let Tables { mut state, rows, touched, indexes, .. } = tables;

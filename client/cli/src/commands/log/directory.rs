@@ -15,7 +15,7 @@ use ringmq_terminal::failure::{Exit, Failure};
 use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 
-use super::segment_reader::staged_units;
+use super::segment_reader::{replayed, staged_units};
 
 /// The newest known format of a data directory.
 const FORMAT: u32 = ringmq_core::Format::NEWEST.0;
@@ -44,7 +44,7 @@ pub(super) struct ShardFolder {
     pub(super) log: Option<Log>,
     /// Sorted by base.
     pub(super) segments: Vec<(SegmentFile, PathBuf)>,
-    /// What its staging ring had before the segments were listed.
+    /// What its staging ring had before the segments were listed, if a broker would replay it.
     pub(super) staged: Arc<StagedUnits>,
     /// The identity names this folder, but it does not exist, or has lost its log.
     pub(super) missing: bool,
@@ -133,14 +133,25 @@ impl ShardFolder {
         Ok(ShardFolder { log: *log, ..ShardFolder::open(path, *shard, None)? })
     }
 
-    fn open(path: &Path, shard: u32, identity: Option<&Identity>) -> Result<ShardFolder, Failure> {
+    pub(super) fn open(
+        path: &Path,
+        shard: u32,
+        identity: Option<&Identity>,
+    ) -> Result<ShardFolder, Failure> {
         let log = identity.and_then(|identity| identity.log(shard));
         let staged = staged_units(path, log.map(|log| log.id))?;
         let (mut segments, path) = (Vec::new(), path.to_owned());
         let entries = match fs::read_dir(&path) {
             Ok(entries) => entries,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(ShardFolder { path, shard, log, segments, staged, missing: true });
+                return Ok(ShardFolder {
+                    path,
+                    shard,
+                    log,
+                    segments,
+                    staged: Arc::default(),
+                    missing: true,
+                });
             }
             Err(error) => return Err(failure(&path, &error)),
         };
@@ -157,6 +168,7 @@ impl ShardFolder {
             }
         }
         segments.sort_by_key(|(file, _)| file.base);
+        let staged = replayed(staged, &segments);
         let missing = segments.is_empty() && path.with_file_name(COMPLETE).exists();
         Ok(ShardFolder { path, shard, log, segments, staged, missing })
     }

@@ -14,9 +14,8 @@ use ringmq_terminal::failure::Failure;
 use ringmq_terminal::output::{self, Form, SCHEMA};
 use serde::Serialize;
 
-use super::directory::{failure, segment_base};
+use super::directory::{ShardFolder, failure, segment_base};
 use super::scan;
-use super::segment_reader::staged_units;
 
 const HEADING: &str = "POSITION KIND EPOCH BYTES TOPIC QUEUE OFFSET STORED ID TAG\n";
 
@@ -74,7 +73,7 @@ pub(super) fn run(args: &Dump, global: &Global) -> Result<(), Failure> {
             "name the segment with the highest number that is not above this position",
         ));
     }
-    let staged = staged_units(path.parent().unwrap_or(path), None)?;
+    let staged = ShardFolder::open(&path.with_file_name("."), 0, None)?.staged;
     let mut walk = Walk::new(None, Check::Everything);
     let mut out = Lines {
         out: BufWriter::with_capacity(64 << 10, io::stdout().lock()),

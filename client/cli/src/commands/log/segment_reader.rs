@@ -3,29 +3,47 @@
 //! Invariant: the ring is read before the segments. What a running broker overwrites in it is in the
 //! log by then.
 
+use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use ringmq_broker::file_names::{STAGING_RING, index_name};
-use ringmq_core::StagedUnits;
+use ringmq_broker::file_names::STAGING_RING;
+use ringmq_core::{SegmentFile, StagedUnits};
 use ringmq_terminal::failure::Failure;
 
 /// Reads the staging ring in a shard's folder, if there is one.
-pub(super) fn staged_units(
-    folder: &Path,
-    log_id: Option<u64>,
-) -> Result<Arc<StagedUnits>, Failure> {
+pub(super) fn staged_units(folder: &Path, log_id: Option<u64>) -> Result<StagedUnits, Failure> {
     let path = folder.join(STAGING_RING);
     match fs::read(&path) {
-        Ok(file) => StagedUnits::read(&file, log_id).map(Arc::new).map_err(|error| {
+        Ok(file) => StagedUnits::read(&file, log_id).map_err(|error| {
             Failure::new(format!("{}: {error}", folder.display()), "then repeat the command")
         }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Arc::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(StagedUnits::default()),
         Err(error) => Err(super::directory::failure(&path, &error)),
     }
+}
+
+/// The staged units that a broker would replay into these segments.
+pub(super) fn replayed(
+    mut staged: StagedUnits,
+    segments: &[(SegmentFile, PathBuf)],
+) -> Arc<StagedUnits> {
+    let ranges = Vec::from_iter(segments.iter().map(|(range, _)| *range));
+    let mut open: Option<(usize, io::Result<File>)> = None;
+    let Ok(_) = staged.reconcile(&ranges, |index, position, out| {
+        let (range, path) = &segments[index];
+        open.take_if(|(opened, _)| *opened != index);
+        let (_, file) = open.get_or_insert_with(|| (index, File::open(path)));
+        // The walk over the segments reports what is unreadable.
+        if !file.as_ref().is_ok_and(|file| file.read_exact_at(out, position - range.base).is_ok()) {
+            out.fill(0);
+        }
+        Ok::<(), Infallible>(())
+    });
+    Arc::new(staged)
 }
 
 /// A segment's file, read together with the staged units that belong in it.
@@ -41,10 +59,7 @@ impl SegmentReader {
         base: u64,
         staged: &Arc<StagedUnits>,
     ) -> io::Result<SegmentReader> {
-        // A segment with an index is durable, and may have holes where the units were.
-        let is_indexed = path.with_file_name(index_name(base)).exists();
-        let staged = if is_indexed { Arc::default() } else { Arc::clone(staged) };
-        Ok(SegmentReader { file: File::open(path)?, base, staged })
+        Ok(SegmentReader { file: File::open(path)?, base, staged: Arc::clone(staged) })
     }
 
     /// Fills `out` from a position of the log on.
