@@ -2,7 +2,7 @@
 
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
-use crate::desk::{Desk, Files, Limited, Random, START, config, numbers, run};
+use crate::desk::{Desk, Files, Limited, Random, START, config, numbered_body, numbers, run};
 use crate::replicas::Slave;
 use ringmq_core::{
     DiskError, Follower, Format, Input, LogFiles, Outbox, Replication, Shard, ShardConfig,
@@ -337,4 +337,28 @@ fn staged_messages_count_as_lag_and_a_failed_master_sends_them() {
     master.handle(Input::Written { write, result: Err(error) });
     slave.pass(master, 300);
     assert_eq!(slave.follower.figures().flushed, staged);
+}
+
+#[test]
+fn the_ring_keeps_no_message_whose_space_the_log_has_given_up() {
+    for has_hole in [false, true] {
+        let config = ShardConfig { hole_bytes_min: 4096, snapshot_bytes: 64 << 10, ..small() };
+        let mut sender = Sender::new(config);
+        sender.topic = sender.desk.create_topic_for("brief", 1, 1000);
+        if !has_hole {
+            sender.desk = Desk::open(small(), Files::default());
+            sender.desk.staging_us = Some(2);
+            sender.topic = sender.desk.create_topic_for("brief", 1, 1000);
+        }
+        assert!(sender.send(10) && sender.send(16_000));
+        assert!((0..30).all(|_| sender.send_as(Flush::Sync, 16_000)));
+        let body = numbered_body(2, 16_000);
+        let has_body = |sender: &Sender| sender.ring().windows(64).any(|it| it == &body[..64]);
+        assert!(has_body(&sender));
+        (0..120).for_each(|_| sender.desk.advance(1000));
+        assert_eq!(sender.desk.shard.figures().segments_retired == 0, has_hole);
+        assert!(!has_hole || sender.desk.shard.figures().punched_bytes > 0);
+        assert!(!has_body(&sender), "with a hole: {has_hole}");
+        assert!(sender.stages());
+    }
 }

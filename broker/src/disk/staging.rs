@@ -76,6 +76,8 @@ impl Disk {
     /// Creates an empty ring, in place of an older one.
     pub(crate) async fn open_ring(&self, layout: RingLayout) -> Result<(), DiskError> {
         let path = self.folder().join(STAGING_RING);
+        // Closed while it has its name: the last close of a removed file waits for the disk.
+        self.ring.take();
         let ring = self.runtime.blocking(move || StagingRing::create(path, layout)).await?;
         self.ring.replace(Some(ring));
         Ok(())
@@ -97,7 +99,8 @@ impl Disk {
 
     /// Removes the ring of a log that is durable to its end. This blocks.
     pub(crate) fn discard_ring(&self) {
-        if self.ring.take().is_some()
+        // One that has failed is closed, but has messages too.
+        if (self.ring.take().is_some() || self.folder().join(STAGING_RING).exists())
             && let Err(error) = remove_ring(&self.folder())
         {
             tracing::warn!("{error}; the next start removes it");

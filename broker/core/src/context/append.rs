@@ -25,7 +25,7 @@ impl<M: Memory> Context<M> {
     /// Asks for the staging ring once an ASYNC message or a pop waits for the device. A `sync_master`
     /// gains nothing from it, because it waits for the disks of its slaves.
     pub(crate) fn open_ring_if_wanted(&mut self, out: &mut Outbox<M::Block>) {
-        if self.waiting.gains_from_staging()
+        if (self.waiting.gains_from_staging() || self.log.has_stale_ring())
             && self.log.may_open_ring(self.now)
             && !self.config.replication.waits
             && !self.stopping

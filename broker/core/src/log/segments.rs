@@ -181,7 +181,9 @@ impl<M: Memory> Log<M> {
 
     /// Removes the first segment.
     pub(crate) fn retire_first(&mut self) {
-        self.segments.pop_front();
+        if let Some(first) = self.segments.pop_front() {
+            self.erase_staged(first.end());
+        }
     }
 
     /// Continues in the next segment, even if this one has room. The first unit there names the

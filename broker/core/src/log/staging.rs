@@ -4,6 +4,7 @@
 //! Invariants:
 //! - every unit between `written` and `staged` is in the ring, and its segment exists;
 //! - space in the ring is reused, and the ring is replaced, only below `written`;
+//! - a ring that may have a message is replaced when the log gives up that message's space;
 //! - no more is staged than the disk has lately flushed in half of `async_flush`, and nothing while a
 //!   flush is overdue. So the promised time counts from the acknowledgement, on a slow disk too.
 
@@ -13,6 +14,7 @@ use crate::log::unit::{OpenUnit, State};
 use crate::position::LogPosition;
 use crate::seam::{Action, BLOCK_BYTES, Memory, Now, Outbox, StagedUnit};
 use ringmq_schema::record::UNIT_HEADER_BYTES;
+use std::ops::Range;
 
 /// Pause before a ring that failed is created again.
 const RETRY_US: u64 = 10_000_000;
@@ -44,6 +46,12 @@ pub(super) struct Staging {
     resume_us: u64,
     /// Id of the unit after the last one that was handed to the ring.
     next_unit: u64,
+    /// The file has nothing from before this position.
+    oldest: u64,
+    /// The last staged units without a gap. Other units leave old bytes in the file.
+    contiguous: Range<u64>,
+    /// The file may have messages that the log has given up.
+    is_stale: bool,
     /// A SYNC record or a consumer waits until the log is durable up to here.
     awaited: u64,
     contended_until_us: u64,
@@ -63,6 +71,9 @@ impl Staging {
             ring_bytes: bytes.next_multiple_of(BLOCK_BYTES as u64),
             resume_us: 0,
             next_unit: 0,
+            oldest: u64::MAX,
+            contiguous: 0..0,
+            is_stale: false,
             awaited: 0,
             released: 0,
             contended_until_us: 0,
@@ -94,6 +105,17 @@ impl Staging {
         }
     }
 
+    fn note_copy(&mut self, unit: Range<u64>) {
+        if unit.start != self.contiguous.end {
+            self.contiguous.start = unit.start;
+        }
+        self.contiguous.end = unit.end;
+        self.oldest = match unit.end - self.contiguous.start >= self.ring_bytes {
+            true => unit.end - self.ring_bytes,
+            false => self.oldest.min(unit.start),
+        };
+    }
+
     fn fail(&mut self, now: Now) {
         self.state = RingState::Absent;
         self.resume_us = now.mono_us + RETRY_US;
@@ -119,9 +141,29 @@ impl<M: Memory> Log<M> {
 
     pub(crate) fn ring_ready(&mut self, is_open: bool, now: Now) {
         match is_open {
-            true => self.staging.state = RingState::Open,
+            true => {
+                let staging = &mut self.staging;
+                staging.state = RingState::Open;
+                staging.oldest = u64::MAX;
+                staging.contiguous = 0..0;
+                staging.is_stale = false;
+            }
             false => self.staging.fail(now),
         }
+    }
+
+    /// A segment or a hole that ends here is given up. An idle ring would keep its messages for ever.
+    pub(crate) fn erase_staged(&mut self, end: u64) {
+        let staging = &mut self.staging;
+        staging.is_stale |= staging.oldest < end;
+        if staging.is_stale && staging.state == RingState::Open {
+            staging.state = RingState::Absent;
+        }
+    }
+
+    /// Whether the ring must be replaced, even if nobody waits for it.
+    pub(crate) fn has_stale_ring(&self) -> bool {
+        self.staging.is_stale
     }
 
     /// The ring has the units up to `end`. Without a time, it has failed.
@@ -136,6 +178,8 @@ impl<M: Memory> Log<M> {
             return;
         }
         let Some(took_us) = took_us else {
+            // The failed copies have overwritten nothing.
+            self.staging.oldest = 0;
             self.staging.fail(now);
             return self.submit(now, out);
         };
@@ -167,6 +211,7 @@ impl<M: Memory> Log<M> {
                 }
             }
             self.staging.next_unit = unit.id + 1;
+            self.staging.note_copy(unit.position..unit.end());
             self.figures.staged_bytes += unit.bytes as u64;
             let block = unit.shared();
             out.actions.push(Action::Stage(StagedUnit {

@@ -454,6 +454,7 @@ impl Punching {
         self.step = Step::Punch(base, ranges.len());
         for (position, bytes) in ranges {
             cx.figures.punched_bytes += bytes;
+            cx.log.erase_staged(position + bytes);
             out.actions.push(Action::Punch { position, bytes });
         }
     }
