@@ -4,6 +4,7 @@ use crate::client::producer::TAGS;
 use crate::disk::{CrashKind, Device, Fill};
 use crate::random::Random;
 use crate::talk::{Keep, Wish};
+use ringmq_core::Format;
 use ringmq_core::config::{FlushMode, ShardConfig};
 
 /// An index without rows, and the units of a segment that do not become holes, take about this much.
@@ -86,6 +87,8 @@ pub struct Faults {
 pub struct Plan {
     /// What it is about.
     pub scene: Scene,
+    /// Producers send only ASYNC messages. A SYNC one drains the staging ring.
+    pub is_async: bool,
     /// Shards of the broker.
     pub shards: u16,
     /// The kind of disk all have.
@@ -147,6 +150,7 @@ impl Plan {
     pub fn draw(seed: u64, random: &mut Random) -> Plan {
         let mut plan = Plan::storm(random);
         match seed % 10 {
+            0 | 1 if seed % 20 < 10 => plan.staging(random),
             2 => plan.tables(random),
             3 => plan.repeats(random),
             4 | 5 => plan.transactions(random),
@@ -177,6 +181,7 @@ impl Plan {
         let hostile = random.percent(40);
         Plan {
             scene: Scene::Storm,
+            is_async: false,
             messages: u32::MAX,
             log_bytes: u64::MAX,
             kept: 0,
@@ -204,6 +209,29 @@ impl Plan {
             session_ms: *random.pick(&[1000, 1500, 3000]),
             lives: (0..count).map(|_| life(hostile, random)).collect(),
             stops: random.percent(50),
+        }
+    }
+
+    /// A storm that fills the staging ring, often faster than the disk drains it.
+    fn staging(&mut self, random: &mut Random) {
+        self.is_async = true;
+        self.shards = 1;
+        self.config.shards = 1;
+        self.config.staging_bytes = *random.pick(&[32 << 10, 256 << 10, 256 << 10]);
+        self.config.async_flush_ms = *random.pick(&[20, 20, 100]);
+        self.device_us = *random.pick(&[50, 400, 400]);
+        if random.once_in(8) {
+            self.config.format_max = Format::METADATA;
+        }
+        if random.percent(50) {
+            self.members = 0;
+            self.poppers = 0;
+        }
+        for life in &mut self.lives {
+            life.pace_us = *random.pick(&[500, 2_000, 5_000]);
+            life.steps += 60;
+            life.crash_at_action = life.crash_at_action.map(|action| action + 300);
+            life.faults.slow = *random.pick(&[0, 50]);
         }
     }
 

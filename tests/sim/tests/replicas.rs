@@ -90,6 +90,7 @@ fn sets_of_replicas_lose_nothing() {
     ringmq_sim::say(format_args!("replicas: {count} seeds, {} failed, {total:?}", failures.len()));
     assert!(failures.is_empty(), "{} of {count} seeds broke a promise", failures.len());
     assert!(count < 80 || !total.overtaken.contains(&0), "no slave was ahead of its master");
+    assert!(count < 80 || total.staged > 0, "no master used its staging ring");
 }
 
 /// A judge that never condemned anything proves nothing.

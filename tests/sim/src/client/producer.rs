@@ -145,6 +145,7 @@ impl Producer {
     fn send(&mut self, context: &mut Context<'_>, queue: QueueKey) {
         let one_way = context.random.once_in(20);
         let by_request = *context.random.pick(&[DEFAULT, DEFAULT, SYNC, ASYNC]);
+        let by_request = if context.plan.is_async { ASYNC } else { by_request };
         let count = context.random.skewed(1, self.batch) as u32;
         let is_delayed = context.random.once_in(5) && !context.oracle.topics.is_fifo(queue.0);
         let due = if is_delayed { Due::Within(DELAY_MS_MAX) } else { Due::Now };
@@ -186,7 +187,11 @@ impl Producer {
 
 /// Takes back one of the delayed messages, whoever sent it.
 fn recall(context: &mut Context<'_>) {
-    let nth = context.random.below(1 << 20);
+    let nth = match context.plan.is_async {
+        // The newest ones are only in the staging ring.
+        true => u64::from(context.oracle.messages.count().saturating_sub(8)),
+        false => context.random.below(1 << 20),
+    };
     let Some(timer) = context.oracle.messages.recallable(nth) else { return };
     let request = context.words.recall(&timer);
     context.send(request);

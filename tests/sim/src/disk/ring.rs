@@ -122,7 +122,7 @@ impl Disk {
         self.ring.file = None;
     }
 
-    /// Gets the ring of another disk (only planted bugs do).
+    /// Gets the ring of another disk.
     pub fn take_ring_of(&mut self, other: &Disk) {
         self.ring.file.clone_from(&other.ring.file);
     }

@@ -70,7 +70,7 @@ impl Messages {
 
     /// One is asked to be taken back.
     pub fn recalling(&mut self, index: u32) {
-        self.messages[index as usize].recalling = true;
+        self.messages[index as usize].recalls += 1;
     }
 
     /// One was taken back, so it was said.
@@ -79,6 +79,16 @@ impl Messages {
         message.recalled = true;
         if message.offset.is_some() && !message.doubtful {
             return violation(format!("message {index} was delivered and taken back: {message:?}"));
+        }
+        Ok(())
+    }
+
+    /// A recall did not find its message.
+    pub(super) fn not_recalled(&self, index: u32, serves: impl Fn(u32) -> bool) -> Verdict {
+        let message = &self.messages[index as usize];
+        let is_pending = message.waits() && self.wall_ms < message.sent.deliver_ms;
+        if is_pending && message.recalls == 1 && !message.doubtful && serves(message.sent.queue.0) {
+            return violation(format!("a recall does not find message {index}: {message:?}"));
         }
         Ok(())
     }
@@ -122,7 +132,7 @@ impl Messages {
         let lost = self.messages.iter().zip(0_u32..).find(|(message, _)| {
             message.waits()
                 && !message.doubtful
-                && !message.recalling
+                && message.recalls == 0
                 && serves(message.sent.queue.0)
         });
         match lost {

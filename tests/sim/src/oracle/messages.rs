@@ -67,9 +67,9 @@ pub(super) struct Message {
     hidden: bool,
     /// Its producer sends it again until it knows that it is stored.
     pub(super) repeats: bool,
-    /// It was asked to be taken back, and that was said to be done.
-    pub(super) recalling: bool,
-    /// See `recalling`.
+    /// How many requests to recall it have arrived.
+    pub(super) recalls: u32,
+    /// One of them has succeeded.
     pub(super) recalled: bool,
 }
 
@@ -182,7 +182,7 @@ impl Messages {
             doubtful: false,
             timer: None,
             repeats: false,
-            recalling: false,
+            recalls: 0,
             recalled: false,
         });
     }

@@ -314,6 +314,9 @@ impl Oracle {
             Intent::Produce { first, count, .. } | Intent::Damaged { first, count } => {
                 self.messages.refused((*first, *count), status)
             }
+            Intent::Recall { index } if status == Status::NotFound => {
+                self.messages.not_recalled(*index, |topic| self.topics.must_serve(topic))
+            }
             Intent::Begin { index, .. } => self.messages.refused((*index, 1), status),
             Intent::Numbered { first, .. } => self.messages.numbered_refused(*first, status),
             Intent::End { transaction, .. } => self.end_refused(*transaction, status, when),

@@ -46,6 +46,8 @@ pub(super) struct Broker {
     pub(super) dies_in: Option<u64>,
     /// A write has failed in this life.
     pub(super) has_failed: bool,
+    /// Highest position of a message that it has acknowledged in this life.
+    pub(super) acknowledged: u64,
     clock: Clock,
     /// How fast its clock runs, in thousandths.
     rate: u64,
@@ -72,6 +74,7 @@ impl Broker {
             is_replaced: false,
             dies_in: None,
             has_failed: false,
+            acknowledged: 0,
             clock: Clock::new(),
             rate: random.between(950, 1050),
         }
@@ -264,6 +267,7 @@ impl World {
         let one = &mut self.brokers[broker];
         one.core = None;
         one.has_failed = false;
+        one.acknowledged = 0;
         one.out = Outbox::default();
         one.disk.crash(kind);
         (one.life, one.tick_us, one.turn, one.link) = (0, None, false, None);

@@ -77,6 +77,8 @@ pub struct Summary {
     pub seen: u64,
     /// Acknowledged by an `async_master`, or ASYNC, and gone with it.
     pub lost: u64,
+    /// Units that masters copied to their staging rings.
+    pub staged: u64,
     /// Masters that ended while a slave had more than their disk: without a controller, and with one.
     pub overtaken: [u64; 2],
     /// Units that rotted on one disk, and came back.
@@ -99,6 +101,7 @@ impl std::ops::AddAssign for Summary {
         self.acknowledged += other.acknowledged;
         self.seen += other.seen;
         self.lost += other.lost;
+        self.staged += other.staged;
         self.overtaken = [0, 1].map(|at| self.overtaken[at] + other.overtaken[at]);
         self.rotten += other.rotten;
         self.repaired_at_start += other.repaired_at_start;
@@ -140,6 +143,7 @@ pub struct World {
     words: Words,
     judge: Judge,
     lost: u64,
+    staged: u64,
     overtaken: [u64; 2],
     planted: Planted,
     rot: Rot,
@@ -222,6 +226,7 @@ impl World {
             words: Words::default(),
             judge: Judge::default(),
             lost: 0,
+            staged: 0,
             overtaken: [0; 2],
             planted: Planted::new(bug, random.fork()),
             rot: Rot::new(rots, log_id),
@@ -283,6 +288,7 @@ impl World {
             acknowledged,
             seen,
             lost,
+            staged: self.staged,
             overtaken: self.overtaken,
             rotten,
             repaired_at_start: self.rot.repaired_at_start,

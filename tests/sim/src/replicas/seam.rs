@@ -8,7 +8,11 @@ use crate::memory::SimBlock;
 use crate::world::seam::describe;
 use crate::{Verdict, violation};
 use ringmq_core::seam::{Action, Block as _, Finding, Input, Slice};
+use ringmq_schema::error::Status;
 use ringmq_schema::frame;
+use ringmq_schema::opcode::Opcode;
+use ringmq_schema::produce::{ProduceAnswer, SendStatus};
+use ringmq_schema::replicate::ReplicateFetchAnswer;
 use std::rc::Rc;
 
 /// What an outbox leads to.
@@ -95,6 +99,7 @@ impl World {
             }
             Action::Stage(unit) => {
                 self.trace(|| format!("broker {broker} stages {}", unit.position));
+                self.staged += 1;
                 self.later(broker, 3, Happens::Ring);
                 self.brokers[broker].disk.stage(&unit, Staging::Takes(2))
             }
@@ -278,7 +283,31 @@ impl World {
         }
     }
 
+    /// A master offers its slaves all that it has acknowledged, even after its disk has failed.
+    fn check_offer(&mut self, broker: usize, bytes: &[u8]) -> Verdict {
+        let Ok(Some(answer)) = frame::parse(bytes, u32::MAX) else { return Ok(()) };
+        let is =
+            |opcode| answer.header.opcode() == Some(opcode) && answer.header.status() == Status::Ok;
+        let acknowledged = &mut self.brokers[broker].acknowledged;
+        if is(Opcode::Produce)
+            && let Ok(sent) = frame::read_table::<ProduceAnswer<'_>>(answer.table)
+            && sent.status() == SendStatus::SendOk
+        {
+            *acknowledged = sent.position().max(*acknowledged);
+        } else if is(Opcode::ReplicateFetch)
+            && let Ok(offer) = frame::read_table::<ReplicateFetchAnswer<'_>>(answer.table)
+            && offer.end() < *acknowledged
+        {
+            let end = offer.end();
+            return violation(format!(
+                "master {broker} acknowledged {acknowledged}, and offers {end}"
+            ));
+        }
+        Ok(())
+    }
+
     fn answers(&mut self, broker: usize, connection: u64, bytes: &[u8]) -> Verdict {
+        self.each_frame(bytes, |world, frame| world.check_offer(broker, frame))?;
         self.each_frame(bytes, |world, frame| match world.links.contains_key(&connection) {
             true => {
                 world.sends(connection, false, frame.to_vec());

@@ -35,7 +35,13 @@ impl World {
         for life in self.plan.lives.clone() {
             let (end, length_us) = (life.end, life.pace_us * life.steps);
             self.begin(life)?;
-            self.until(self.clock.mono_us() + length_us, |_| false)?;
+            let end_us = self.clock.mono_us() + length_us;
+            for until_us in [end_us - length_us / 8, end_us] {
+                self.until(until_us, |_| false)?;
+                if self.plan.is_async {
+                    self.check_file_copy()?;
+                }
+            }
             self.check_time()?;
             if self.living.rests {
                 self.rest()?;
@@ -228,6 +234,9 @@ impl World {
             if let Some(topic) = files.left_out.iter().find(served) {
                 return violation(format!("shard {number}: an index leaves out topic {topic}"));
             }
+            if slot.disk.ring_file().is_some() {
+                return violation(format!("shard {number} keeps the ring of an earlier life"));
+            }
         }
         Ok(true)
     }
@@ -245,6 +254,7 @@ impl World {
             slot.out = Outbox::default();
             slot.disk.crash(kind);
             slot.early.clear();
+            slot.staging = Default::default();
             slot.turn = false;
             slot.tick_us = None;
             slot.faulted = false;

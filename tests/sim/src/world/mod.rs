@@ -9,6 +9,7 @@ mod course;
 mod events;
 pub(crate) mod recovery;
 pub(crate) mod seam;
+mod staging;
 
 use crate::client::admin::Admin;
 use crate::client::auditor::Auditor;
@@ -62,6 +63,7 @@ struct Slot {
     had_room: bool,
     /// Operations reported before their end.
     early: BTreeSet<u64>,
+    staging: staging::StagingHistory,
 }
 
 struct Connection {
@@ -92,6 +94,8 @@ pub struct World {
     /// How much time shards are told has passed that has not (only a planted bug does).
     slipped_us: u64,
     shards: Vec<Slot>,
+    /// The files of shard 0 at an earlier time.
+    file_copy: Option<Disk>,
     links: Links,
     connections: BTreeMap<u64, Connection>,
     clients: Vec<Client>,
@@ -141,6 +145,7 @@ impl World {
                 stopped: false,
                 had_room: true,
                 early: BTreeSet::new(),
+                staging: Default::default(),
             });
         }
         World {
@@ -154,6 +159,7 @@ impl World {
             leapt_ms: 0,
             slipped_us: 0,
             shards: slots,
+            file_copy: None,
             links: Links::default(),
             connections: BTreeMap::new(),
             clients: clients(&plan, &mut random),

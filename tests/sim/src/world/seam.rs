@@ -42,6 +42,7 @@ impl World {
         }
         if !gathers {
             self.carry_out_all(shard)?;
+            self.check_draining(shard, is_tick)?;
         }
         self.arm(shard);
         Ok(())
@@ -111,9 +112,11 @@ impl World {
             Action::OpenRing { log_id, bytes } => {
                 self.shards[usize::from(shard)].disk.open_ring(log_id, bytes);
                 self.report_ring(shard, self.plan.device_us);
-                Ok(())
+                self.check_new_ring()
             }
             Action::Stage(unit) => {
+                let end = unit.position + unit.block.bytes().len() as u64;
+                self.check_staged(shard, unit.position..end)?;
                 let how = self.staging();
                 trace!(self, "shard {shard} stages {}: {how:?}", unit.position);
                 self.oracle.summary.staged += 1;
@@ -372,6 +375,7 @@ impl World {
         let when = (self.clock.mono_us(), self.moment);
         let disk = &self.shards[usize::from(shard)].disk;
         self.oracle.answered(&pending, &reply, when, disk)?;
+        self.note_awaited(&pending, &reply);
         let link = self.connections.get_mut(&connection).expect("it was just there");
         link.replies.push_back((pending.intent, reply));
         let at_us = self.clock.mono_us() + self.random.between(1, self.plan.network_us);
