@@ -14,6 +14,7 @@ fn kill_nine_loses_nothing_acknowledged() {
     let options = BrokerOptions::new("broker-a", folder.path()).on_each_runtime();
     let mut broker = options[0].start();
     let mut load = Load::new(&broker, 4, true);
+    let mut with_ring = 0;
     for cycle in 0..cycles {
         // Beside SYNC messages, few ASYNC ones are only in the staging ring.
         load.async_thirds = if cycle % 4 < 2 { 3 } else { 1 };
@@ -24,12 +25,15 @@ fn kill_nine_loses_nothing_acknowledged() {
         load.wait_for(20 + cycle * 37 % 400);
         broker.kill();
         producers.join();
+        let ring = std::fs::read(folder.path().join("shard-0000/staging.ring")).unwrap_or_default();
+        with_ring += u64::from(ring.chunks(4096).skip(1).any(|block| block[0] != 0));
         broker = restart(&options[(cycle as usize + 1) % 2]);
         load.verify(broker.address());
     }
     load.verify_all(broker.address());
+    assert!(cycles < 10 || with_ring > 0, "no message went through the staging ring");
     ringmq_tests::say(format_args!(
-        "kill -9: {cycles} cycles, {} messages acknowledged, 0 lost",
+        "kill -9: {cycles} cycles, {with_ring} with staged units, {} messages acknowledged, 0 lost",
         load.acknowledged()
     ));
 }
