@@ -10,7 +10,7 @@
 //! | `cluster/` | what the dashboard knows of the cluster: one task for each user asks, all pages read |
 //! | `pages/`, `limits.rs` | one module for each page; what a search for messages may cost |
 //! | `changes/` | one module for each kind of change, with its page |
-//! | `table.rs`, `chart.rs`, `strip.rs` | what pages are made of |
+//! | `table.rs`, `chart.rs`, `strip.rs`, `prose.rs` | what pages are made of |
 //! | `access.rs`, `sessions.rs`, `sign_in.rs` | who visitors are, and what they may do |
 //! | `server.rs`, `ask.rs`, `form.rs`, `assets.rs` | HTTP |
 
@@ -23,6 +23,7 @@ mod cluster;
 mod form;
 mod limits;
 mod pages;
+mod prose;
 mod refusal;
 mod server;
 mod sessions;

@@ -2,6 +2,7 @@
 //! screens.
 
 use crate::pages::Pager;
+use crate::prose::Prose;
 use crate::strip::Strip;
 use askama::Template;
 use jiff::Timestamp;
@@ -25,6 +26,8 @@ pub(crate) struct Table {
     pub(crate) grows: bool,
     /// What the page says instead if there are no rows.
     pub(crate) empty: String,
+    /// Follows `empty`: how to get a first row.
+    pub(crate) hint: Prose,
     /// Stands below the rows.
     pub(crate) pager: Pager,
 }

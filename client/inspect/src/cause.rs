@@ -32,6 +32,8 @@ pub struct Cause {
     pub summary: String,
     /// Since when, and what follows.
     pub detail: String,
+    /// Whether `detail` has a command between backticks. It then has no free text of users.
+    pub has_command: bool,
     /// The message that holds up its queue: the queue and the offset.
     pub message: Option<(Queue, u64)>,
     /// What helps.
@@ -80,7 +82,11 @@ struct Member {
 impl Cause {
     fn new(title: String, summary: impl Into<String>, detail: impl Into<String>) -> Cause {
         let (summary, detail) = (summary.into(), detail.into());
-        Cause { title, summary, detail, message: None, step: None }
+        Cause { title, summary, detail, has_command: false, message: None, step: None }
+    }
+
+    fn with_command(self) -> Cause {
+        Cause { has_command: true, ..self }
     }
 
     /// Where to look further.
@@ -195,7 +201,7 @@ fn unsubscribed(known: &Known<'_>) -> Option<Cause> {
         text::quoted(topic)
     );
     let title = format!("No member subscribes to {topic}");
-    let cause = Cause::new(title, format!("has no consumer of {topic}"), detail);
+    let cause = Cause::new(title, format!("has no consumer of {topic}"), detail).with_command();
     Some(cause.look("See consumers", consumers_of(known)))
 }
 
@@ -221,7 +227,9 @@ fn switched_off(known: &Known<'_>) -> Option<Cause> {
     let off = "Consumption is disabled".to_owned();
     (!known.consume_enabled).then(|| {
         let place = format!("{}/consuming", page(known));
-        Cause::new(off, "has consumption disabled", on).change("Enable consumption…", place)
+        Cause::new(off, "has consumption disabled", on)
+            .with_command()
+            .change("Enable consumption…", place)
     })
 }
 
@@ -236,7 +244,7 @@ fn throttled(known: &Known<'_>) -> Option<Cause> {
          changes that.",
         text::quoted(name)
     );
-    Some(Cause::new(title, "is throttled by a rate limit", detail))
+    Some(Cause::new(title, "is throttled by a rate limit", detail).with_command())
 }
 
 fn broker_away(known: &Known<'_>) -> Option<Cause> {

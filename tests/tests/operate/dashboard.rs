@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 use ringmq::{ConsumeFrom, Filter, Message, TopicSpec};
+use ringmq_tests::cli;
 use ringmq_tests::server::{PATIENCE, Process, binary};
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::eventually;
@@ -251,4 +252,43 @@ fn every_page_answers_and_shows_text_of_users_as_text() {
     // Without the cluster, the pages have their last figures.
     let html = wait_for(&dashboard, "/topics", "Not live since");
     assert!(html.contains("orders"), "{html}");
+}
+
+#[test]
+fn commands_are_code_and_backticks_of_users_stay_text() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::new(folder.path(), &[]);
+    let dashboard = dashboard(&site, &["--late-after=100ms"]);
+    wait_for(&dashboard, "/topics", " topic create demo</code>");
+    assert!(page(&dashboard, "/topics?q=%60a%60").contains("contains “`a`”"));
+    let (_, _, html) = get(&dashboard, "/groups/%60a%60");
+    assert!(html.contains("`a`") && !html.contains("<code>a<"), "{html}");
+
+    let run = |line: &str| assert_eq!(cli::ringmq(&site.namesrv(), line).code, Some(0), "{line}");
+    run("topic create orders --queues 1");
+    run("topic produce orders --count 20");
+    run("group create paused --consume off");
+    // The last error is known when the first retry is due.
+    run("group create failing --retry-pauses 1s,1h");
+    site.run(async |client| {
+        let mut consumers = Vec::new();
+        for group in ["failing", "paused"] {
+            let consumer = client.push_consumer(group).from(ConsumeFrom::First);
+            let consumer = consumer.subscribe("orders", Filter::all()).listen(|_| async {
+                Err::<(), _>(std::io::Error::other("run `ringmq topic rm orders`"))
+            });
+            consumers.push(consumer.await.unwrap());
+        }
+        tokio::task::block_in_place(|| {
+            wait_for(&dashboard, "/groups/failing", "“run `ringmq topic rm orders`”");
+            wait_for(&dashboard, "/", "<code>ringmq group describe failing</code>");
+            for path in ["/", "/groups/paused"] {
+                wait_for(&dashboard, path, "<code>ringmq group alter paused --consume on</code>");
+            }
+        });
+        for consumer in consumers {
+            consumer.close(PATIENCE).await.unwrap();
+        }
+    });
+    site.end();
 }

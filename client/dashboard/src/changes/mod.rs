@@ -17,6 +17,7 @@ mod waiting;
 
 use crate::form::Form;
 use crate::pages::{Context, Frame, Result, Shown, Trouble, no_page, render, shown};
+use crate::prose::Prose;
 use askama::Template;
 use axum::http::StatusCode;
 
@@ -108,7 +109,7 @@ pub(super) struct Change {
     button: String,
     is_danger: bool,
     /// Why nothing was changed.
-    trouble: String,
+    trouble: Prose,
 }
 
 /// Something to fill in or to choose.
@@ -184,7 +185,7 @@ impl Change {
             detail: String::new(),
             button: button.into(),
             is_danger: false,
-            trouble: String::new(),
+            trouble: Prose::default(),
         }
     }
 
@@ -231,7 +232,8 @@ impl Change {
                         field.value = form.exact(field.name).to_owned();
                     }
                 }
-                self.trouble = trouble.title;
+                let input: String = self.fields.iter().map(|field| field.value.as_str()).collect();
+                self.trouble = Prose::error(&trouble.title, &input);
                 Ok(Shown::Refused(StatusCode::BAD_REQUEST, render(&self)))
             }
             (Some(Err(trouble)), _) => Err(trouble),

@@ -2,6 +2,7 @@
 
 use super::groups::Pager;
 use super::{Context, Result, Shown, Trouble, delayed, listed};
+use crate::prose::Prose;
 use crate::table::{Button, Cell, Table};
 use crate::text;
 use ringmq::access::{Rule, User};
@@ -50,9 +51,10 @@ pub(super) async fn show(context: &Context<'_>) -> Result<Shown> {
         );
     }
     let program = &context.app.config.command;
-    table.empty = format!(
-        "No users yet. `{program} user create ann --administrator yes` makes the first one."
-    );
+    table.empty = "No users yet.".to_owned();
+    table.hint = Prose::advice(&format!(
+        "`{program} user create ann --administrator yes` makes the first one."
+    ));
     let action = ("new-user", "Create a user…");
     delayed::page(context.frame("Access", "user ls"), summary, table, pager, Some(action))
 }

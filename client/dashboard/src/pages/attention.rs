@@ -2,6 +2,7 @@
 
 use super::Context;
 use crate::cluster::BrokerRow;
+use crate::prose::Prose;
 use ringmq_inspect::cluster::fullest;
 use ringmq_inspect::findings::{self, Finding, Kind, Urgency};
 
@@ -10,7 +11,7 @@ const NOTES_MAX: usize = 5;
 
 pub(super) struct Note {
     pub(super) title: String,
-    pub(super) detail: String,
+    pub(super) detail: Prose,
     pub(super) link: String,
 }
 
@@ -35,7 +36,7 @@ pub(super) fn notes(context: &Context<'_>) -> Vec<Note> {
     if let Some(next) = found.get(NOTES_MAX) {
         notes.push(Note {
             title: format!("and {} more", found.len() - NOTES_MAX),
-            detail: "`ringmq doctor` lists all findings".to_owned(),
+            detail: Prose::advice("`ringmq doctor` lists all findings"),
             ..note(context, next)
         });
     }
@@ -52,5 +53,5 @@ fn note(context: &Context<'_>, finding: &Finding) -> Note {
         _ => format!("{root}brokers"),
     };
     let title = format!("{}: {}", finding.subject, finding.found);
-    Note { title, detail: finding.advice.clone(), link }
+    Note { title, detail: Prose::advice(&finding.advice), link }
 }

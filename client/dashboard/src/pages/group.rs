@@ -5,6 +5,7 @@ use super::overview::Figures;
 use super::{Context, Facts, Frame, Pager, Result, Shown, Trouble, shown};
 use crate::chart::{Chart, Line};
 use crate::cluster::{GroupRow, QueueRow};
+use crate::prose::Prose;
 use crate::strip::Strip;
 use crate::table::{Cell, ROWS, Table};
 use crate::text;
@@ -27,7 +28,7 @@ struct Page {
     undo: Option<String>,
     consumes: bool,
     title: String,
-    detail: String,
+    detail: Prose,
     message: Option<String>,
     /// The text of a link, and where it leads.
     step: Option<(&'static str, String)>,
@@ -93,7 +94,7 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
         consumes: described.as_ref().is_none_or(|group| group.settings.consume_enabled),
         title: cause
             .map_or_else(|| "This group is lagging".to_owned(), |cause| cause.title.clone()),
-        detail: cause.map(|cause| cause.detail.clone()).unwrap_or_default(),
+        detail: cause.map(Prose::detail_of).unwrap_or_default(),
         message: cause
             .and_then(|cause| cause.message.as_ref())
             .map(|(queue, offset)| context.place(queue, *offset)),

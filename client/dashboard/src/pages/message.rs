@@ -3,6 +3,7 @@
 use super::body::{self, Form, Piece};
 use super::{Context, Frame, Pager, Result, Shown, Trouble, records, render, shown};
 use crate::cluster::GroupRow;
+use crate::prose::Prose;
 use crate::table::{Moment, clipped};
 use crate::text;
 use askama::Template;
@@ -43,6 +44,7 @@ struct Step {
     class: &'static str,
     title: String,
     detail: String,
+    hint: Prose,
     took: String,
 }
 
@@ -124,13 +126,14 @@ async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step
             class: "done",
             title: "Sent".to_owned(),
             detail: record.born_host().map(|host| format!("from {host}")).unwrap_or_default(),
-            took: String::new(),
+            ..Step::default()
         },
         Step {
             time: Some(Moment::of(stored)),
             class: "done",
             title: format!("Stored on {}", record.broker()),
             detail: format!("queue {place}, offset {}", record.offset()),
+            hint: Prose::default(),
             took: stored.duration_since(born).map(text::age).unwrap_or_default(),
         },
     ];
@@ -146,8 +149,8 @@ async fn way(context: &Context<'_>, admin: &Admin, record: &Record) -> (Vec<Step
     if deliveries.len() > REPORTS_MAX {
         let title = format!("{} more deliveries", deliveries.len() - REPORTS_MAX);
         deliveries.truncate(REPORTS_MAX);
-        let detail = "`ringmq message trace` lists all.".to_owned();
-        deliveries.push(Step { title, detail, ..Step::default() });
+        let hint = Prose::advice("`ringmq message trace` lists all.");
+        deliveries.push(Step { title, hint, ..Step::default() });
     }
     steps.append(&mut deliveries);
     let (mut finished, mut waiting) = (0_u64, 0_u64);
@@ -209,6 +212,7 @@ fn reported(report: &TraceReport) -> Option<Step> {
         class,
         title: format!("{} {what}", report.name),
         detail: clipped(&detail, DETAIL_CHARACTERS),
+        hint: Prose::default(),
         took: text::age(report.took),
     })
 }

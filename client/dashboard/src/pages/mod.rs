@@ -29,6 +29,7 @@ use crate::assets::VERSION;
 use crate::cause::Cause;
 use crate::changes;
 use crate::cluster::{Seen, Sees, Snapshot};
+use crate::prose::Prose;
 use crate::server::App;
 use crate::text;
 use askama::Template;
@@ -376,7 +377,8 @@ fn theme(ask: &Ask) -> Shown {
 #[template(path = "trouble.html")]
 struct TroublePage {
     f: Frame,
-    advice: String,
+    title: Prose,
+    advice: Prose,
 }
 
 /// The page that says why another page cannot be shown.
@@ -391,8 +393,9 @@ pub(crate) async fn trouble(
         Some(visitor) => visitor.watch.seen().await,
         None => Seen::default(),
     };
-    let f = frame(app, ask, visitor, &seen, &trouble.title, "cluster status");
-    render(&TroublePage { f, advice: trouble.advice })
+    let title = Prose::error(&trouble.title, &ask.here);
+    let f = frame(app, ask, visitor, &seen, &title.plain(), "cluster status");
+    render(&TroublePage { f, title, advice: Prose::error(&trouble.advice, &ask.here) })
 }
 
 /// Writes a page. Templates write to memory, so they do not fail.

@@ -5,6 +5,7 @@ use super::groups::{delay, reads};
 use super::{Context, Frame, Result, Shown, shown};
 use crate::chart::{Chart, Line};
 use crate::cluster::{BrokerRow, GroupRow, Health, Replication, State};
+use crate::prose::Prose;
 use crate::table::{Bar, Cell, Table};
 use crate::text;
 use askama::Template;
@@ -36,7 +37,7 @@ struct Page {
 /// A late group, and why it is late.
 pub(super) struct Late {
     pub(super) title: String,
-    pub(super) detail: String,
+    pub(super) detail: Prose,
     pub(super) link: String,
     pub(super) name: String,
     /// The text of a link, and where it leads.
@@ -119,7 +120,7 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
                 Some(cause) => format!("{} {}", group.name, cause.summary),
                 None => format!("{} is lagging", group.name),
             },
-            detail: cause.map(|cause| cause.detail.clone()).unwrap_or_default(),
+            detail: cause.map(Prose::detail_of).unwrap_or_default(),
             link: context.link("groups", &group.name),
             name: group.name.to_string(),
             step: match cause.and_then(|cause| cause.message.as_ref()) {

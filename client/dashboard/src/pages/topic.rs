@@ -3,6 +3,7 @@
 use super::{Context, Facts, Frame, Pager, Result, Shown, Trouble, records, shown};
 use crate::chart::{Chart, Line};
 use crate::cluster::GroupRow;
+use crate::prose::Prose;
 use crate::strip::Strip;
 use crate::table::{Cell, Table};
 use crate::text;
@@ -51,8 +52,9 @@ pub(super) async fn show(context: &Context<'_>, name: &str) -> Result<Shown> {
     messages.grows = true;
     if gaps.is_empty() {
         let program = &context.app.config.command;
-        messages.empty =
-            format!("No messages. `echo hello | {program} topic produce {name}` sends one.");
+        messages.empty = "No messages.".to_owned();
+        messages.hint =
+            Prose::advice(&format!("`echo hello | {program} topic produce {name}` sends one."));
     }
     let (at, values) = context.visitor.watch.topic(name);
     let line = Line { name: "in".to_owned(), tone: "first", values };

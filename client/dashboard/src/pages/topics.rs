@@ -3,6 +3,7 @@
 use super::groups::{List, Pager, Tab, filtered, kept, sortable};
 use super::{Context, Result, Shown, shown};
 use crate::cluster::TopicRow;
+use crate::prose::Prose;
 use crate::table::{Cell, Table};
 use crate::text;
 use std::cmp::Ordering;
@@ -65,13 +66,13 @@ pub(super) fn show(context: &Context<'_>) -> Result<Shown> {
         ];
         table.push(&*topic.name, row);
     }
-    table.empty = match q {
-        "" => format!(
-            "No topics yet. `{} topic create demo` creates one.",
-            context.app.config.command
-        ),
-        _ => format!("No topic contains “{q}”."),
-    };
+    if q.is_empty() {
+        let program = &context.app.config.command;
+        table.empty = "No topics yet.".to_owned();
+        table.hint = Prose::advice(&format!("`{program} topic create demo` creates one."));
+    } else {
+        table.empty = format!("No topic contains “{q}”.");
+    }
     let command = filtered("topic ls", q);
     let page = List {
         f: context.frame("Topics", &command),
