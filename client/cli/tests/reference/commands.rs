@@ -29,31 +29,35 @@ fn row(argument: &Arg) -> String {
     format!("| {} | {} |\n", markdown(&format!("`{}`", name.join(" "))), markdown(&help))
 }
 
-fn table(command: &Command, global: bool) -> String {
+/// A global option is listed only at the command that defines it.
+fn table(command: &Command, parent: Option<&Command>) -> String {
     let is_listed = |argument: &&Arg| {
         let is_everywhere = ["help", "version"].contains(&argument.get_id().as_str());
-        argument.is_global_set() == global && !argument.is_hide_set() && !is_everywhere
+        let mut above = parent.into_iter().flat_map(Command::get_arguments);
+        let is_inherited =
+            argument.is_global_set() && above.any(|it| it.get_id() == argument.get_id());
+        !is_inherited && !argument.is_hide_set() && !is_everywhere
     };
     let rows: String = command.get_arguments().filter(is_listed).map(row).collect();
     if rows.is_empty() { rows } else { format!("\n| argument | description |\n|---|---|\n{rows}") }
 }
 
-fn sections(command: &Command, path: &str, page: &mut String) {
+fn sections(command: &Command, parent: &Command, path: &str, page: &mut String) {
     let level = if path.matches(' ').count() == 1 { "##" } else { "###" };
     let about = command.get_long_about().or(command.get_about()).unwrap_or_default();
-    *page += &format!("\n{level} {path}\n\n{}\n", markdown(&about.to_string()));
+    let paragraphs: Vec<_> = about.to_string().split("\n\n").map(markdown).collect();
+    *page += &format!("\n{level} {path}\n\n{}\n", paragraphs.join("\n\n"));
     if !command.has_subcommands() {
         let usage = command.clone().bin_name(path).render_usage().to_string();
         *page += &format!("\n```text\n{}\n```\n", usage.trim_start_matches("Usage: "));
     }
-    // Only `ringmq bench` has global options of its own.
-    *page += &table(command, path == "ringmq bench");
+    *page += &table(command, Some(parent));
     if let Some(after) = command.get_after_long_help().or(command.get_after_help()) {
         *page += &format!("\n```text\n{after}\n```\n");
     }
     let verbs = command.get_subcommands();
     for verb in verbs.filter(|verb| !verb.is_hide_set() && verb.get_name() != "help") {
-        sections(verb, &format!("{path} {}", verb.get_name()), page);
+        sections(verb, command, &format!("{path} {}", verb.get_name()), page);
     }
 }
 
@@ -63,10 +67,10 @@ fn the_page_lists_every_command() {
     ringmq.build();
     bench.build();
     let after = ringmq.get_after_help().unwrap();
-    let mut page = format!("## Global options\n{}\n```text\n{after}\n```\n", table(&ringmq, true));
+    let mut page = format!("## Global options\n{}\n```text\n{after}\n```\n", table(&ringmq, None));
     for noun in ringmq.get_subcommands() {
         let command = if noun.get_name() == "bench" { &bench } else { noun };
-        sections(command, &format!("ringmq {}", noun.get_name()), &mut page);
+        sections(command, &ringmq, &format!("ringmq {}", noun.get_name()), &mut page);
     }
     check("cli.md", &page);
 }
