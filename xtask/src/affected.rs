@@ -27,6 +27,7 @@ const RULES: &[(&str, &str)] = &[
     ("docs/clients/", "test:live:examples:: test:applications:manual:: faults compare"),
     ("docs/operating/", "faults"),
     ("docs/runbook.md", "unit test:cli:alerts::"),
+    ("docs/start/first-program.md", "interop"),
     ("docs/concepts/", ""),
     ("docs/internals/", ""),
     ("docs/", "test:cli"),

@@ -5,6 +5,7 @@
 
 mod compare;
 mod devices;
+mod first_programs;
 mod jms;
 mod migration;
 mod mirrored;
