@@ -304,6 +304,7 @@ async fn look_after(Protocols { base, rocketmq, amqp, .. }: Protocols) {
     loop {
         tokio::time::sleep(LOOK).await;
         base.agents.expire(base.config.client_expiry).await;
+        base.receivers.expire(base.config.client_expiry);
         rocketmq::expire(&rocketmq).await;
         if base.config.amqp_port.is_some() {
             finish_transactions(&amqp).await;

@@ -4,6 +4,7 @@ use super::accounts::Accounts;
 use super::listing::Listing;
 use super::metrics::Figures;
 use super::passwords::Passwords;
+use super::receivers::Receivers;
 use super::tls::Acceptor;
 use super::users::{Agent, Agents};
 use crate::config::Config;
@@ -49,6 +50,7 @@ pub struct Base {
     /// For what the gateway itself does, and for all clients without access control.
     pub own: Arc<Agent>,
     pub agents: Agents,
+    pub receivers: Receivers,
     pub passwords: Passwords,
     pub accounts: Accounts,
     pub tls: Acceptor,
@@ -72,6 +74,7 @@ impl Base {
             admin: client.admin(),
             own,
             agents: Agents::default(),
+            receivers: Receivers::default(),
             passwords: Passwords::new()?,
             accounts: Accounts::new(key.as_deref()),
             tls,

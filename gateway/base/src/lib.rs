@@ -12,6 +12,7 @@
 //! | `socket.rs`, `tls.rs` | how connections are read and written; the certificate that clients see |
 //! | `compacted.rs`, `homes.rs` | what must outlive a gateway, as compacted topics that all gateways read; their brokers |
 //! | `kv_config.rs` | a few values that all brokers have |
+//! | `receivers.rs` | consumers of the cluster, for clients that ask for messages and not for queues |
 //! | `invisible.rs`, `drops.rs` | messages that are with a client; the one place where a message is dropped |
 //! | `stalls.rs` | large work beside the runtime, and how long tasks hold its threads |
 //! | `expressions.rs` | names in the SQL expressions of other systems |
@@ -35,6 +36,7 @@ pub mod metrics;
 pub mod owners;
 pub mod passwords;
 pub mod readiness;
+pub mod receivers;
 pub mod seek;
 pub mod socket;
 pub mod stalls;

@@ -4,7 +4,7 @@ use super::RocketMq;
 use crate::clients::PULL_CONSUMER;
 use crate::remoting::resets::Commits;
 use ringmq::gateway::Foreign;
-use ringmq::{ErrorKind, GroupAccess, Queue, Result, SeekTo};
+use ringmq::{ErrorKind, GroupAccess, Queue, Result};
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
@@ -172,13 +172,5 @@ impl RocketMq {
         self.resets.retain(|group| self.clients.has_group(group));
         self.fenced().retain(|(group, _)| self.clients.has_group(group));
         self.beginning().retain(|(group, _)| self.clients.has_group(group));
-    }
-
-    /// Whether a new group reads a queue from its first message, as with RocketMQ: the queue has it,
-    /// and not many others.
-    pub(crate) async fn is_young(&self, queue: &Queue) -> Result<bool> {
-        Ok(self.admin.find_offset(queue, SeekTo::First).await? == 0
-            && self.admin.find_offset(queue, SeekTo::Last).await?
-                <= self.config.young_queue_messages)
     }
 }

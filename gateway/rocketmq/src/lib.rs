@@ -11,7 +11,6 @@
 //! | `register.rs`, `ports.rs`, `layout.rs` | how clients find the gateway, a port for each broker, and the brokers that a route lists |
 //! | `signatures.rs`, `clients.rs` | who signed a request, and who is connected |
 //! | `sharing.rs`, `commits.rs` | groups that assign queues: who gets which, and where they stand |
-//! | `receivers.rs` | consumers of the cluster, for clients that ask for messages and not for queues |
 //! | `filters.rs`, `recall.rs`, `transactions.rs` | filters, delayed messages that are taken back, and check-backs |
 
 mod clients;
@@ -24,7 +23,6 @@ mod grpc;
 mod layout;
 mod ports;
 mod recall;
-mod receivers;
 mod register;
 mod remoting;
 mod service;

@@ -3,7 +3,6 @@
 use super::clients::Clients;
 use super::grpc::Held;
 use super::ports::{Listening, Ports};
-use super::receivers::Receivers;
 use super::remoting::locks::Locks;
 use super::remoting::resets::Resets;
 use super::remoting::samples::Samples;
@@ -29,8 +28,6 @@ pub struct RocketMq {
     pub(super) pairs: Pairs,
     pub(super) samples: Samples,
     pub(super) transactions: Transactions,
-    /// What clients consume that ask for messages and not for queues.
-    pub(super) receivers: Receivers,
     pub(super) held: Held,
     pub(super) ports: Ports,
     /// Queues that a member of the group owns which is a client of RingMQ's own, as far as commits
@@ -64,7 +61,6 @@ impl RocketMq {
             pairs: Pairs::default(),
             samples: Samples::default(),
             transactions: Transactions::default(),
-            receivers: Receivers::default(),
             held: Held::default(),
             ports: Ports::default(),
             fenced: Mutex::default(),
@@ -96,7 +92,6 @@ impl RocketMq {
         self.locks.expire();
         self.samples.expire();
         self.forget_queues();
-        self.receivers.expire(self.config.client_expiry);
         if let Err(error) = self.pairs.refresh(&self.admin).await {
             tracing::debug!(%error, "the KV config of RocketMQ's tools could not be refreshed");
         }

@@ -10,10 +10,10 @@ use super::wire::{
 };
 use crate::RocketMq;
 use crate::filters;
-use crate::receivers::Wanted;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use ringmq::{Filter, Received};
+use ringmq_gateway_base::receivers::Subscription;
 use ringmq_gateway_base::stalls::LARGE_BYTES;
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use std::mem;
@@ -104,12 +104,12 @@ async fn receive(call: &Call, request: ReceiveMessageRequest) -> Result<Sending,
     let (rocketmq, config) = (&call.rocketmq, &call.rocketmq.config);
     let topic = request.message_queue.and_then(|queue| queue.topic).unwrap_or_default();
     let invisible = if request.auto_renew { HELD } else { invisible(request.invisible_duration)? };
-    let wanted = Wanted {
+    let wanted = Subscription {
         group: name(request.group.as_ref(), Code::IllegalConsumerGroup)?,
         topic: name(Some(&topic), Code::IllegalTopic)?,
         filter: filter(request.filter_expression.as_ref()),
         invisible,
-        from_first: false,
+        from: None,
     };
     let left = call.limit.map_or(Duration::MAX, |limit| limit.saturating_sub(MARGIN));
     let asked = request.long_polling_timeout.map_or(Duration::MAX, |time| duration(&time));

@@ -5,8 +5,8 @@ use super::wire::{Code, Status};
 use crate::codec::codes::answer;
 use crate::codec::configs::NO_LITE_TOPICS;
 use crate::codec::refusal::Refusal as Remark;
-use crate::receivers::NoReceiver;
 use ringmq::{Error, ErrorKind, SendStatus};
+use ringmq_gateway_base::receivers::NoReceiver;
 
 /// See the module.
 #[derive(Debug, Clone, PartialEq)]

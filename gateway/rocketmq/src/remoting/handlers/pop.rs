@@ -9,9 +9,9 @@ use super::{Answer, Answered, Call, Refusal};
 use crate::codec::codes::answer;
 use crate::codec::fields::Fields;
 use crate::filters::filter;
-use crate::receivers::Wanted;
-use ringmq::{ReceiptHandle, Received};
+use ringmq::{ConsumeFrom, ReceiptHandle, Received};
 use ringmq_access::Action;
+use ringmq_gateway_base::receivers::Subscription;
 use ringmq_gateway_base::time::unix_ms;
 use ringmq_schema::limits::{INVISIBLE_MS_MAX, INVISIBLE_MS_MIN, POP_RECORDS_MAX};
 use ringmq_schema::names::RETRY_PREFIX;
@@ -83,12 +83,12 @@ pub(super) async fn messages(call: &Call) -> Answered {
     let most: usize = fields.number("maxMsgNums")?;
     let wait =
         Duration::from_millis(fields.number_or("pollTime", 0)?).min(rocketmq.config.poll_max);
-    let wanted = Wanted {
+    let wanted = Subscription {
         group: fields.text("consumerGroup")?.to_owned(),
         topic: fields.text("topic")?.to_owned(),
         filter: filter(fields.get("expType"), fields.get("exp").unwrap_or("*")),
         invisible: Duration::from_millis(invisible_ms),
-        from_first: fields.get("initMode") == Some(FROM_FIRST),
+        from: (fields.get("initMode") == Some(FROM_FIRST)).then_some(ConsumeFrom::First),
     };
     if fields.is("order")
         && !call.agent().admin.describe_group(&wanted.group).await?.settings.orderly

@@ -4,9 +4,11 @@
 //! Invariant: a consumer that no client asks keeps no message. Its client may have gone on to another
 //! gateway, filter or invisible time.
 
-use crate::RocketMq;
-use ringmq::{ConsumeFrom, Error, ErrorKind, Filter, Queue, Received, Result, SimpleConsumer};
-use ringmq_gateway_base::users::Agent;
+use crate::Base;
+use crate::users::Agent;
+use ringmq::{
+    ConsumeFrom, Error, ErrorKind, Filter, Queue, Received, Result, SeekTo, SimpleConsumer,
+};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -20,19 +22,19 @@ const IDLE: Duration = Duration::from_millis(500);
 
 /// What a client wants.
 #[derive(Debug, Clone)]
-pub(crate) struct Wanted {
-    pub(crate) group: String,
-    pub(crate) topic: String,
-    pub(crate) filter: Filter,
+pub struct Subscription {
+    pub group: String,
+    pub topic: String,
+    pub filter: Filter,
     /// How long messages are hidden from others.
-    pub(crate) invisible: Duration,
-    /// A new group begins with the first message, however old the topic is.
-    pub(crate) from_first: bool,
+    pub invisible: Duration,
+    /// Where a new group starts. `None`: as in RocketMQ, at the first message only if the topic is young.
+    pub from: Option<ConsumeFrom>,
 }
 
 /// Why a client cannot receive.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum NoReceiver {
+pub enum NoReceiver {
     #[error("clients receive for {0} groups and topics, which is the limit")]
     Full(usize),
     #[error(transparent)]
@@ -44,7 +46,7 @@ type Key = (Arc<str>, String, String, String, Duration);
 
 /// A consumer that clients share.
 #[derive(Clone)]
-pub(crate) struct Shared {
+pub struct SharedConsumer {
     consumer: SimpleConsumer,
     /// How many requests wait for it.
     calls: watch::Sender<usize>,
@@ -59,9 +61,9 @@ impl Drop for Counted<'_> {
     }
 }
 
-impl Shared {
+impl SharedConsumer {
     /// Returns the next messages, or none after `wait`.
-    pub(crate) async fn receive(&self, most: usize, wait: Duration) -> Result<Vec<Received>> {
+    pub async fn receive(&self, most: usize, wait: Duration) -> Result<Vec<Received>> {
         self.calls.send_modify(|calls| *calls += 1);
         let _counted = Counted(&self.calls);
         match self.consumer.receive(most, wait).await {
@@ -72,7 +74,7 @@ impl Shared {
     }
 
     /// Releases messages. Those for which that fails are redelivered after their invisible time.
-    pub(crate) async fn give_back(&self, messages: Vec<Received>) {
+    pub async fn give_back(&self, messages: Vec<Received>) {
         drop(self.consumer.give_back(messages).await);
     }
 }
@@ -93,13 +95,13 @@ async fn rest_when_idle(consumer: SimpleConsumer, mut calls: watch::Receiver<usi
 }
 
 struct Receiver {
-    consumer: Arc<OnceCell<Shared>>,
+    consumer: Arc<OnceCell<SharedConsumer>>,
     used: Instant,
 }
 
 /// See the module.
 #[derive(Default)]
-pub(crate) struct Receivers {
+pub struct Receivers {
     all: Mutex<HashMap<Key, Receiver>>,
 }
 
@@ -109,18 +111,18 @@ impl Receivers {
     }
 
     /// Returns the consumer for this. The first one of a group begins the group.
-    pub(crate) async fn get(
+    pub async fn get(
         &self,
-        rocketmq: &RocketMq,
+        base: &Base,
         agent: &Agent,
-        wanted: &Wanted,
-    ) -> std::result::Result<Shared, NoReceiver> {
-        let Wanted { group, topic, filter, invisible, .. } = wanted;
+        subscription: &Subscription,
+    ) -> std::result::Result<SharedConsumer, NoReceiver> {
+        let Subscription { group, topic, filter, invisible, .. } = subscription;
         filter.check()?;
         let who = Arc::clone(&agent.name);
         let key = (who, group.clone(), topic.clone(), filter.expression(), *invisible);
         let cell = {
-            let (mut all, max) = (self.lock(), rocketmq.config.receivers_max);
+            let (mut all, max) = (self.lock(), base.config.receivers_max);
             if all.len() >= max && !all.contains_key(&key) {
                 return Err(NoReceiver::Full(max));
             }
@@ -129,22 +131,24 @@ impl Receivers {
             receiver.used = Instant::now();
             Arc::clone(&receiver.consumer)
         };
-        Ok(cell.get_or_try_init(|| build(rocketmq, agent, wanted)).await?.clone())
+        Ok(cell.get_or_try_init(|| build(base, agent, subscription)).await?.clone())
     }
 
     /// Closes consumers from which nobody has received for this long.
-    pub(crate) fn expire(&self, after: Duration) {
+    pub fn expire(&self, after: Duration) {
         self.close(|_, receiver| receiver.used.elapsed() > after);
     }
 
     /// Closes the consumers of a group that has no clients any more.
-    pub(crate) fn close_group(&self, group: &str) {
+    pub fn close_group(&self, group: &str) {
         self.close(|(_, of, ..), _| of == group);
     }
 
     fn close(&self, ends: impl Fn(&Key, &Receiver) -> bool) {
         for (_, receiver) in self.lock().extract_if(|key, receiver| ends(key, receiver)) {
-            let Some(Shared { consumer, .. }) = receiver.consumer.get().cloned() else { continue };
+            let Some(SharedConsumer { consumer, .. }) = receiver.consumer.get().cloned() else {
+                continue;
+            };
             tokio::spawn(async move {
                 if let Err(error) = consumer.close(CLOSE_LIMIT).await {
                     tracing::debug!(%error, "messages will be redelivered after their invisible \
@@ -155,26 +159,39 @@ impl Receivers {
     }
 }
 
-async fn build(rocketmq: &RocketMq, agent: &Agent, wanted: &Wanted) -> Result<Shared> {
-    let Wanted { group, topic, filter, invisible, from_first } = wanted;
-    let is_first = *from_first || is_young(rocketmq, topic).await?;
-    let from = if is_first { ConsumeFrom::First } else { ConsumeFrom::Last };
+async fn build(base: &Base, agent: &Agent, subscription: &Subscription) -> Result<SharedConsumer> {
+    let Subscription { group, topic, filter, invisible, from } = subscription;
+    let from = match from {
+        Some(from) => *from,
+        None if is_young(base, topic).await? => ConsumeFrom::First,
+        None => ConsumeFrom::Last,
+    };
     let consumer = agent.client.simple_consumer(group).subscribe(topic, filter.clone());
     let consumer = consumer.invisible_for(*invisible).from(from).build().await?;
     let (calls, watched) = watch::channel(0);
     tokio::spawn(rest_when_idle(consumer.clone(), watched));
-    Ok(Shared { consumer, calls })
+    Ok(SharedConsumer { consumer, calls })
 }
 
 /// Whether a new group gets all messages of a topic.
-async fn is_young(rocketmq: &RocketMq, topic: &str) -> Result<bool> {
-    for broker in ringmq::gateway::by_name(&rocketmq.admin.route(topic).await?).brokers {
+async fn is_young(base: &Base, topic: &str) -> Result<bool> {
+    for broker in ringmq::gateway::by_name(&base.admin.route(topic).await?).brokers {
         let own = |id| Queue::new(topic, Arc::clone(&broker.broker), id);
         for queue in (0..broker.read_queues).map(own) {
-            if !rocketmq.is_young(&queue).await? {
+            if !base.is_young(&queue).await? {
                 return Ok(false);
             }
         }
     }
     Ok(true)
+}
+
+impl Base {
+    /// Whether a new group reads a queue from its first message, as with RocketMQ: the queue has it,
+    /// and not many others.
+    pub async fn is_young(&self, queue: &Queue) -> Result<bool> {
+        Ok(self.admin.find_offset(queue, SeekTo::First).await? == 0
+            && self.admin.find_offset(queue, SeekTo::Last).await?
+                <= self.config.young_queue_messages)
+    }
 }
