@@ -4,7 +4,6 @@
 //! the command waits for all messages that it has read, and the error names those that are not
 //! stored.
 
-mod json;
 mod messages;
 #[cfg(unix)]
 mod pipe;

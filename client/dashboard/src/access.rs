@@ -17,7 +17,7 @@ use crate::server::{App, Config};
 use axum::http::HeaderMap;
 use axum::http::StatusCode;
 use axum::http::header::HOST;
-use std::net::IpAddr;
+use ringmq_service::exposure::is_own_host;
 use std::sync::Arc;
 
 /// Pages that ask for new values by themselves have this header.
@@ -48,7 +48,7 @@ pub(crate) enum Refusal {
 pub(crate) async fn visitor(headers: &HeaderMap, app: &App) -> Result<Visitor, Refusal> {
     let config = &app.config;
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    let is_own = is_own(host, &config.hosts);
+    let is_own = is_own_host(host, &config.hosts);
     if !config.insecure && !is_own {
         return Err(Refusal::Denied(Trouble::denied(
             format!("This dashboard is not served as {host}"),
@@ -117,36 +117,7 @@ impl Visitor {
     }
 }
 
-fn is_own(host: &str, allowed: &[String]) -> bool {
-    // A port follows the last colon, unless that is part of an IPv6 address.
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let name = name.trim_start_matches('[').trim_end_matches(']');
-    // A name can be made to point here, an address cannot.
-    name.eq_ignore_ascii_case("localhost")
-        || name.parse::<IpAddr>().is_ok()
-        || allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(name))
-}
-
 /// Whether somebody on another machine can reach the dashboard.
 pub(crate) fn has_strangers(config: &Config) -> bool {
     !config.listen.ip().is_loopback() && !config.insecure
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pages_from_elsewhere_are_refused() {
-        let allowed = ["mq.example.com".to_owned()];
-        for host in ["localhost:8082", "127.0.0.1:8082", "[::1]:8082", "[::1]", "mq.example.com"] {
-            assert!(is_own(host, &allowed), "{host}");
-        }
-        for host in ["evil.example.com", "evil.example.com:8082", "", "localhost.example.com:80"] {
-            assert!(!is_own(host, &allowed), "{host}");
-        }
-    }
 }

@@ -13,6 +13,7 @@
 //! | `thresholds.rs` | from where on something needs attention; the Prometheus alerts have the same |
 //! | `late.rs`, `cause.rs` | when a group is lagging, and why |
 //! | `lists.rs`, `record_json.rs`, `record_format.rs` | the columns of lists; messages as JSON, and in a format of the user |
+//! | `message_json.rs` | reads such JSON, for `topic produce` and the HTTP API |
 //! | `figures.rs`, `text.rs` | reads metrics; formats numbers, times and names |
 
 pub mod cause;
@@ -23,6 +24,7 @@ pub mod findings;
 pub mod functions;
 mod late;
 pub mod lists;
+pub mod message_json;
 pub mod record_format;
 pub mod record_json;
 pub mod resend;

@@ -64,7 +64,9 @@ impl<'a> JsonRecord<'a> {
     /// Describes a message.
     pub fn new(record: &'a Record) -> JsonRecord<'a> {
         let body = std::str::from_utf8(record.body()).ok();
-        let hex = || record.body().iter().map(|byte| format!("{byte:02x}")).collect();
+        let digit = |nibble: u8| char::from(b"0123456789abcdef"[usize::from(nibble)]);
+        let hex =
+            || record.body().iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect();
         JsonRecord {
             topic: record.topic(),
             broker: &record.queue().broker,

@@ -59,9 +59,34 @@ pub fn metrics_warning(
     Some(format!("{risk}, or add --insecure if the network is trusted"))
 }
 
+/// Whether a `Host` header names this server, and not a site that DNS rebinding has pointed here.
+pub fn is_own_host(host: &str, allowed: &[String]) -> bool {
+    // A port follows the last colon, unless that is part of an IPv6 address.
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let name = name.trim_start_matches('[').trim_end_matches(']');
+    // A name can be made to point here, an address cannot.
+    name.eq_ignore_ascii_case("localhost")
+        || name.parse::<IpAddr>().is_ok()
+        || allowed.iter().any(|allowed| allowed.eq_ignore_ascii_case(name))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pages_from_elsewhere_are_refused() {
+        let allowed = ["mq.example.com".to_owned()];
+        for host in ["localhost:8082", "127.0.0.1:8082", "[::1]:8082", "[::1]", "mq.example.com"] {
+            assert!(is_own_host(host, &allowed), "{host}");
+        }
+        for host in ["evil.example.com", "evil.example.com:8082", "", "localhost.example.com:80"] {
+            assert!(!is_own_host(host, &allowed), "{host}");
+        }
+    }
 
     #[test]
     fn beyond_loopback_both_guards_are_needed() {

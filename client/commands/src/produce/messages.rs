@@ -8,9 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ringmq::Message;
 use ringmq_args::{Input, Produce};
+use ringmq_inspect::message_json::{LineError, read_json};
 use ringmq_terminal::failure::Failure;
 
-use super::json;
+const FIELDS: &str = "a line is an object with body or body_hex, and optionally tag, keys, \
+                      properties, group, message_id and born_ms; `jq -c` makes lines of a document, \
+                      and without --input json each line is sent as it is";
 
 pub(super) struct Messages<'a> {
     args: &'a Produce,
@@ -41,7 +44,7 @@ impl Messages<'_> {
     pub(super) fn read(&self, line: Bytes) -> Result<Message, Failure> {
         let (args, topic) = (self.args, Arc::clone(&self.topic));
         let mut message = match (args.input, &args.key_separator) {
-            (Input::Json, _) => json::message(topic, &line, &args.properties)?,
+            (Input::Json, _) => read_json(topic, &line, &args.properties).map_err(with_advice)?,
             (_, Some(separator)) => keyed(topic, &line, separator)?,
             (_, None) => Message::new(topic, line),
         };
@@ -63,6 +66,14 @@ impl Messages<'_> {
         }
         Ok(message)
     }
+}
+
+fn with_advice(error: LineError) -> Failure {
+    let advice = match error {
+        LineError::Schema(_) => "use the release that wrote it",
+        LineError::Invalid(_) => FIELDS,
+    };
+    Failure::new(error.to_string(), advice)
 }
 
 /// Splits a line at its first separator. A line that begins with it has no key.

@@ -9,14 +9,21 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use ringmq::Message;
 use ringmq_schema::limits::{KEYS_MAX, PROPERTIES_MAX};
-use ringmq_terminal::failure::Failure;
-use ringmq_terminal::output::{SCHEMA, line};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-const FIELDS: &str = "a line is an object with body or body_hex, and optionally tag, keys, \
-                      properties, group, message_id and born_ms; `jq -c` makes lines of a document, \
-                      and without --input json each line is sent as it is";
+use crate::record_json::SCHEMA;
+
+/// Why a line is not a message.
+#[derive(Debug, thiserror::Error)]
+pub enum LineError {
+    /// Another release wrote it.
+    #[error("it has schema {0}, and this release reads schema {SCHEMA}")]
+    Schema(u32),
+    /// It is not JSON, or has wrong fields.
+    #[error("it is not a message in JSON: {0}")]
+    Invalid(String),
+}
 
 #[derive(Deserialize)]
 struct Line {
@@ -35,21 +42,22 @@ struct Line {
 }
 
 /// Reads a line. `replaced` are properties that the caller sets.
-pub(super) fn message(
+pub fn read_json(
     topic: Arc<str>,
     text: &[u8],
     replaced: &[(String, String)],
-) -> Result<Message, Failure> {
+) -> Result<Message, LineError> {
     let read: Line = serde_json::from_slice(text).map_err(|error| {
         // The caller names the line.
-        wrong(error.to_string().replace(" at line 1 column ", " at column "))
+        LineError::Invalid(error.to_string().replace(" at line 1 column ", " at column "))
     })?;
     check_fields(&read)?;
     let body = match (read.body, read.body_hex) {
         (Some(text), None) => text.into_bytes(),
-        (None, Some(hex)) => bytes_of(&hex)
-            .ok_or_else(|| wrong("body_hex is not pairs of hexadecimal digits".to_owned()))?,
-        _ => return Err(wrong("it needs either body or body_hex".to_owned())),
+        (None, Some(hex)) => bytes_of(&hex).ok_or_else(|| {
+            LineError::Invalid("body_hex is not pairs of hexadecimal digits".to_owned())
+        })?,
+        _ => return Err(LineError::Invalid("it needs either body or body_hex".to_owned())),
     };
     let (keys, mut properties) =
         (read.keys.unwrap_or_default(), read.properties.unwrap_or_default());
@@ -64,7 +72,8 @@ pub(super) fn message(
     }
     if let Some(ms) = read.born_ms {
         let born = UNIX_EPOCH.checked_add(Duration::from_millis(ms));
-        message = message.born(born.ok_or_else(|| wrong(format!("born_ms {ms} is too large")))?);
+        message = message
+            .born(born.ok_or_else(|| LineError::Invalid(format!("born_ms {ms} is too large")))?);
     }
     message = message.flag(read.flag.unwrap_or(0));
     if let Some(group) = read.group {
@@ -78,19 +87,15 @@ pub(super) fn message(
 
 /// A line with our schema may have further fields, also those of a later release. In any other, an
 /// unknown field is a mistake that would lose its value.
-fn check_fields(read: &Line) -> Result<(), Failure> {
+fn check_fields(read: &Line) -> Result<(), LineError> {
     match (read.schema, read.others.keys().next()) {
         (Some(SCHEMA), _) | (None, None) => Ok(()),
-        (Some(schema), _) => Err(Failure::new(
-            format!("it has schema {schema}, and this release reads schema {SCHEMA}"),
-            "use the release that wrote it",
-        )),
-        (None, Some(field)) => Err(wrong(format!("the field \"{}\" is unknown", line(field, 40)))),
+        (Some(schema), _) => Err(LineError::Schema(schema)),
+        (None, Some(field)) => {
+            let shown = &field[..field.floor_char_boundary(40)];
+            Err(LineError::Invalid(format!("the field {shown:?} is unknown")))
+        }
     }
-}
-
-fn wrong(why: String) -> Failure {
-    Failure::new(format!("it is not a message in JSON: {why}"), FIELDS)
 }
 
 fn bytes_of(hex: &str) -> Option<Vec<u8>> {
