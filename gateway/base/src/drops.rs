@@ -7,9 +7,11 @@ use ringmq::{Error, Queue};
 use std::fmt::Display;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use strum::{IntoStaticStr, VariantArray};
 
 /// The protocol of the client that loses the message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum Protocol {
     Remoting,
     Grpc,
@@ -17,11 +19,9 @@ pub enum Protocol {
     Amqp,
 }
 
-/// The labels of [`Protocol`], in its order.
-const PROTOCOLS: [&str; 4] = ["remoting", "grpc", "mqtt", "amqp"];
-
 /// Why a message is dropped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "snake_case")]
 pub enum DropReason {
     /// Its own time to live has passed.
     Expired,
@@ -41,21 +41,9 @@ pub enum DropReason {
     Rejected,
 }
 
-/// The labels of [`DropReason`], in its order.
-const REASONS: [&str; DropReason::Rejected as usize + 1] = [
-    "expired",
-    "deleted",
-    "corrupt",
-    "too_large",
-    "unrepresentable",
-    "slow_client",
-    "no_member",
-    "rejected",
-];
-
 /// The dropped messages of a gateway, by protocol and reason.
 #[derive(Debug, Default)]
-pub struct Drops([[AtomicU64; REASONS.len()]; PROTOCOLS.len()]);
+pub struct Drops([[AtomicU64; DropReason::VARIANTS.len()]; Protocol::VARIANTS.len()]);
 
 impl Drops {
     /// Records dropped messages. `subject` names their topic or client for the log, which gets a line
@@ -67,11 +55,11 @@ impl Drops {
         count: u64,
         subject: &dyn Display,
     ) {
-        let before = self.0[protocol as usize][reason as usize].fetch_add(count, Relaxed);
+        let before = self.counter(protocol, reason).fetch_add(count, Relaxed);
         let total = before.saturating_add(count);
         if total.leading_zeros() < before.leading_zeros() {
-            let protocol = PROTOCOLS[protocol as usize];
-            let reason = REASONS[reason as usize];
+            let protocol: &str = protocol.into();
+            let reason: &str = reason.into();
             tracing::info!(
                 protocol,
                 reason,
@@ -106,16 +94,23 @@ impl Drops {
 
     /// The messages that subscribers with a protocol did not get.
     pub fn undelivered(&self, protocol: Protocol) -> u64 {
-        let counts = &self.0[protocol as usize][..DropReason::Rejected as usize];
-        counts.iter().fold(0, |sum, count| count.load(Relaxed).saturating_add(sum))
+        let reasons = DropReason::VARIANTS.iter().filter(|reason| **reason != DropReason::Rejected);
+        reasons
+            .map(|reason| self.counter(protocol, *reason).load(Relaxed))
+            .fold(0, u64::saturating_add)
     }
 
     /// The labels and the value of each counter.
     pub(crate) fn counts(&self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-        PROTOCOLS.into_iter().zip(&self.0).flat_map(|(protocol, counts)| {
-            let reasons = REASONS.into_iter().zip(counts);
-            reasons.map(move |(reason, count)| (protocol, reason, count.load(Relaxed)))
+        Protocol::VARIANTS.iter().flat_map(move |&protocol| {
+            DropReason::VARIANTS.iter().map(move |&reason| {
+                (protocol.into(), reason.into(), self.counter(protocol, reason).load(Relaxed))
+            })
         })
+    }
+
+    fn counter(&self, protocol: Protocol, reason: DropReason) -> &AtomicU64 {
+        &self.0[protocol as usize][reason as usize]
     }
 }
 
