@@ -6,7 +6,7 @@ use super::client_ids::Presence;
 use super::keeper::Keeper;
 use super::mailbox::{Mailbox, Waiting};
 use super::names;
-use super::packet::{Properties, Reason, Refusal, Wanted};
+use super::packet::{Permanence, Properties, Reason, Refusal, Wanted};
 use super::permissions;
 use super::publishing::{self, Storing, Turn};
 use super::retained;
@@ -529,7 +529,7 @@ impl Client {
             }
         };
         if let (Err(refusal), Some(keeper)) = (&stored, &self.keeper)
-            && refusal.is_temporary
+            && refusal.permanence == Permanence::Temporary
             && self.session.is_awaited(number)
             && (self.session.is_ended_by(refusal) || self.joined.is_none())
         {

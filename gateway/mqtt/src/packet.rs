@@ -33,10 +33,17 @@ pub(crate) enum Reason {
 pub(crate) struct Refusal {
     pub(crate) reason: Reason,
     pub(crate) text: String,
-    /// The same request may succeed later.
-    pub(crate) is_temporary: bool,
-    /// The gateway itself rejects the request, until its settings or the ACLs change.
-    pub(crate) is_permanent: bool,
+    pub(crate) permanence: Permanence,
+}
+
+/// Whether the same request would be refused again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Permanence {
+    /// It may succeed later.
+    Temporary,
+    /// The gateway itself rejects it, until its settings or the ACLs change.
+    Permanent,
+    Unspecified,
 }
 
 impl From<Rejected> for Refusal {
@@ -60,17 +67,22 @@ impl From<OverLimit> for Refusal {
 
 impl Refusal {
     pub(crate) fn new(reason: Reason, text: impl Into<String>) -> Refusal {
-        let is_temporary = matches!(reason, Reason::Busy | Reason::Unavailable);
-        Refusal { reason, text: text.into(), is_temporary, is_permanent: false }
+        let permanence = match reason {
+            Reason::Busy | Reason::Unavailable => Permanence::Temporary,
+            _ => Permanence::Unspecified,
+        };
+        Refusal { reason, text: text.into(), permanence }
     }
 
     pub(crate) fn permanent(reason: Reason, text: impl Into<String>) -> Refusal {
-        Refusal { is_permanent: true, ..Refusal::new(reason, text) }
+        Refusal { reason, text: text.into(), permanence: Permanence::Permanent }
     }
 
     /// For an error of the cluster.
     pub(crate) fn of(reason: Reason, error: &ringmq::Error) -> Refusal {
-        Refusal { is_temporary: error.is_retryable(), ..Refusal::new(reason, error.to_string()) }
+        let permanence =
+            if error.is_retryable() { Permanence::Temporary } else { Permanence::Unspecified };
+        Refusal { reason, text: error.to_string(), permanence }
     }
 
     /// The cluster takes no more messages at the moment.

@@ -6,7 +6,7 @@
 use super::Mqtt;
 use super::keeper::Keeper;
 use super::messages;
-use super::packet::{Publish, Reason, Refusal};
+use super::packet::{Permanence, Publish, Reason, Refusal};
 use super::permissions;
 use super::retaining::RetainedWrite;
 use futures_util::future::{BoxFuture, FutureExt, OptionFuture, Shared, TryFutureExt, ready};
@@ -196,7 +196,7 @@ pub(crate) async fn will(
     let published = loop {
         let taken = take(mqtt, identity, client, Default::default(), will.clone());
         match async { taken.await?.0.await }.await {
-            Err(refusal) if refusal.is_temporary && is_due() => {
+            Err(refusal) if refusal.permanence == Permanence::Temporary && is_due() => {
                 tracing::warn!(client, %refusal, "the will of an MQTT client waits");
             }
             published => break published,

@@ -10,7 +10,7 @@
 
 use super::messages;
 use super::names::{self, NameLimits};
-use super::packet::{Connect, Packet, Publish, Reason, Refusal, Wanted};
+use super::packet::{Connect, Packet, Permanence, Publish, Reason, Refusal, Wanted};
 use super::shared::{self, Done};
 use super::wire::{Outgoing, TooLarge, Welcome, Wire};
 use bytes::BytesMut;
@@ -312,8 +312,10 @@ impl Session {
     fn check_name(&self, name: &str) -> Result<(), Refusal> {
         // A name that is not merely too long violates the protocol.
         let is_valid = || !name.is_empty() && names::is_text(name) && names::is_exact(name);
-        let bad =
-            |text| Refusal { is_permanent: is_valid(), ..Refusal::new(Reason::BadName, text) };
+        let bad = |text| match is_valid() {
+            true => Refusal::permanent(Reason::BadName, text),
+            false => Refusal::new(Reason::BadName, text),
+        };
         self.limits.names.check_name(name).map_err(bad)?;
         if names::is_reserved(name) && !names::is_bridge_state(name) {
             let text = "topics that begin with $ belong to the server";
@@ -410,7 +412,9 @@ impl Session {
     /// A client that was disconnected for this would resend the message for ever, and never get to its later
     /// ones. MQTT 3.1.1 allows an acknowledgement instead (3.3.5-2).
     fn acknowledges_despite(&self, refusal: &Refusal) -> bool {
-        refusal.is_permanent && self.limits.drops_rejected && !self.wire.is_5()
+        refusal.permanence == Permanence::Permanent
+            && self.limits.drops_rejected
+            && !self.wire.is_5()
     }
 
     /// How many messages were rejected since the last call, without the client being told.
