@@ -53,7 +53,7 @@ impl<'a> Conversation<'a> {
             }
             Asked::Note(step) => self.session.noted(step),
             Asked::Store(number, publish) => {
-                let place = Place { topic: &self.topic, tag: None, is_ambiguous: false };
+                let place = Place { rule: 0, topic: &self.topic, tag: None, is_ambiguous: false };
                 let invalid = messages::stored(publish, &place, "c", 1).err();
                 self.session.stored(number, invalid.clone().map_or_else(ended, Err));
                 return invalid;

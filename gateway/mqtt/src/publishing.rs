@@ -79,18 +79,24 @@ fn outcome(fence: Option<&Fence>, qos: u8, sent: ringmq::Result<()>) -> Result<(
     }
 }
 
-/// The message for the cluster.
-fn message(mqtt: &Mqtt, user: &str, client: &str, publish: Publish) -> Result<Message, Refusal> {
+/// The message for the cluster, and the index of its rule.
+fn message(
+    mqtt: &Mqtt,
+    user: &str,
+    client: &str,
+    publish: Publish,
+) -> Result<(Message, usize), Refusal> {
     let name = publish.name.clone();
     let place = mqtt.rules.place(&name).ok_or_else(|| {
         let text = format!("no mapping from MQTT topic {name} to a topic: see mqtt_topics");
         Refusal::permanent(Reason::BadName, text)
     })?;
     let message = messages::stored(publish, &place, client, now_ms())?;
-    Ok(match mqtt.config.mqtt_order {
+    let message = match mqtt.config.mqtt_order {
         MqttOrder::Topic => message,
         MqttOrder::Publisher => ringmq::gateway::placed_by(message, format!("{user}/{client}")),
-    })
+    };
+    Ok((message, place.rule))
 }
 
 /// Gives a message to the producer, and keeps it if its publisher wants that. Messages are stored
@@ -116,8 +122,7 @@ pub(crate) async fn take(
     let once = keeper.zip(publish.id.filter(|_| qos > 1));
     let copy =
         (publish.retain && !mqtt.config.mqtt_forget_retained).then(|| Box::new(publish.clone()));
-    let mut message = message(mqtt, &identity.user, client, publish)?;
-    let rule = mqtt.rules.index(message.topic());
+    let (mut message, rule) = message(mqtt, &identity.user, client, publish)?;
     let producer = identity
         .agent
         .for_mapping(rule, mqtt.rules.count(), &mqtt.config)

@@ -83,7 +83,7 @@ impl RetainedWrite {
         let name = publish.name.clone();
         let is_tombstone = publish.body.is_empty();
         let tag = mqtt.rules.place(&name).map(|place| &**place.topic);
-        let place = Place { topic: &Arc::from(TOPIC), tag, is_ambiguous: false };
+        let place = Place { rule: 0, topic: &Arc::from(TOPIC), tag, is_ambiguous: false };
         let mut message = messages::stored(publish, &place, client, now_ms())?;
         if !is_tombstone {
             let stored_bytes = check_limits(mqtt, &table, user, &name, message.body().len())?;

@@ -27,6 +27,8 @@ struct Rule {
 /// Where messages with a name of MQTT are stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Place<'a> {
+    /// The index of its rule.
+    pub(crate) rule: usize,
     pub(crate) topic: &'a Arc<str>,
     pub(crate) tag: Option<&'a str>,
     /// Topic and tag do not say the whole name.
@@ -79,28 +81,29 @@ impl Rules {
         self.0.len()
     }
 
-    /// The index of the rule with this topic. The last one needs no comparison.
-    pub(crate) fn index(&self, topic: &str) -> usize {
-        let others = self.0.iter().take(self.0.len().saturating_sub(1));
-        others.take_while(|rule| *rule.topic != *topic).count()
-    }
-
     /// The states of bridges belong to the pattern `#`, although it matches no reserved name.
-    fn for_bridge_state(&self, name: &str) -> Option<&Rule> {
-        self.0.last().filter(|rule| rule.pattern == "#" && names::is_bridge_state(name))
+    fn for_bridge_state(&self, name: &str) -> Option<usize> {
+        let last = self.0.len().checked_sub(1)?;
+        (self.0[last].pattern == "#" && names::is_bridge_state(name)).then_some(last)
     }
 
     /// Where messages with this name are stored. `None`: no rule allows the name.
     pub(crate) fn place<'a>(&'a self, name: &'a str) -> Option<Place<'a>> {
-        let rule = self.0.iter().find(|rule| names::matches(&rule.pattern, name));
-        let rule = rule.or_else(|| self.for_bridge_state(name))?;
+        let index = self.0.iter().position(|rule| names::matches(&rule.pattern, name));
+        let index = index.or_else(|| self.for_bridge_state(name))?;
+        let rule = &self.0[index];
         let rest = match &*rule.beginning {
             "" if !rule.pattern.starts_with('/') => Some(name),
             beginning => name.get(beginning.len() + 1..),
         };
         // A message cannot have an empty tag.
         let tag = rest.filter(|rest| !rest.is_empty());
-        Some(Place { topic: &rule.topic, tag, is_ambiguous: rest.is_some() && tag.is_none() })
+        Some(Place {
+            rule: index,
+            topic: &rule.topic,
+            tag,
+            is_ambiguous: rest.is_some() && tag.is_none(),
+        })
     }
 
     /// The name of a message. `written` is its property [`NAME`]. `None`: it has none that fits the rules.
@@ -127,8 +130,8 @@ impl Rules {
 
     /// The topics with messages whose names a filter may match.
     pub(crate) fn topics(&self, filter: &str) -> Vec<Arc<str>> {
-        if let Some(rule) = self.for_bridge_state(filter) {
-            return vec![Arc::clone(&rule.topic)];
+        if let Some(index) = self.for_bridge_state(filter) {
+            return vec![Arc::clone(&self.0[index].topic)];
         }
         let mut topics = Vec::new();
         for rule in self.0.iter().filter(|rule| names::overlap(&rule.pattern, filter)) {
@@ -167,6 +170,7 @@ mod tests {
         ] {
             let place = rules.place(name).unwrap();
             assert_eq!((&**place.topic, place.tag), (topic, tag), "{name}");
+            assert_eq!(&*rules.0[place.rule].topic, topic);
             let written = place.is_ambiguous.then_some(name);
             assert_eq!(rules.name(topic, tag, written).as_deref(), Some(name));
         }
