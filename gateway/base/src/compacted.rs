@@ -263,6 +263,11 @@ impl<T: Value> Table<T> {
         })
     }
 
+    /// All keys that begin with `prefix`, in pages of up to `size`.
+    pub fn pages<'a>(&'a self, prefix: &'a str, size: usize) -> Pages<'a, T> {
+        Pages { table: self, prefix, size, after: None, has_ended: false }
+    }
+
     /// Like `page`, from `first` on, for a `judge` that can rule out ranges of keys.
     pub fn search(
         &self,
@@ -411,6 +416,28 @@ impl<T: Value> Table<T> {
         }
         drop(state);
         self.read.send_replace(());
+    }
+}
+
+/// A scan of a table that lets other tasks run between its pages.
+pub struct Pages<'a, T> {
+    table: &'a Table<T>,
+    prefix: &'a str,
+    size: usize,
+    after: Option<Arc<str>>,
+    has_ended: bool,
+}
+
+impl<T: Value> Pages<'_, T> {
+    pub async fn next_page(&mut self) -> Option<Vec<Found<T>>> {
+        if self.has_ended {
+            return None;
+        }
+        tokio::task::yield_now().await;
+        let (page, last) = self.table.page(self.prefix, self.after.as_deref(), self.size, |_| true);
+        self.has_ended = last.is_none();
+        self.after = last;
+        Some(page)
     }
 }
 

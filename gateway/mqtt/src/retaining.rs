@@ -15,6 +15,7 @@ use futures_util::future::try_join_all;
 use ringmq::{Admin, Message, Result};
 use ringmq_gateway_base::Config;
 use ringmq_gateway_base::compacted::{Found, Position, Table, Writing};
+use ringmq_gateway_base::homes;
 use ringmq_gateway_base::time::now_ms;
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
 use std::collections::HashMap;
@@ -237,22 +238,19 @@ pub(crate) async fn follow_deletions(mqtt: Arc<Mqtt>) {
 
 async fn sweep(mqtt: &Mqtt) -> Result<()> {
     // Only clients create the compacted topic.
-    mqtt.admin.route(TOPIC).await?;
+    if !homes::exists(&mqtt.admin, TOPIC).await? {
+        return Ok(());
+    }
     let table = mqtt.retained.table(mqtt).await?;
     table.refresh().await?;
-    let mut after = None;
-    loop {
-        let (mut page, last) = table.page("", after.as_deref(), SWEEP_STEP, |_| true);
+    let mut pages = table.pages("", SWEEP_STEP);
+    while let Some(mut page) = pages.next_page().await {
         page.retain(|found| found.value.is_orphan(mqtt));
         let mut deletions = Vec::new();
         for Found { key, position, .. } in &page {
             deletions.push(replace(&mqtt.admin, table, key, Some(position.offset), None));
         }
         try_join_all(deletions).await?;
-        after = last;
-        if after.is_none() {
-            return Ok(());
-        }
-        tokio::task::yield_now().await;
     }
+    Ok(())
 }

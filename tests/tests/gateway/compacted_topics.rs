@@ -62,6 +62,12 @@ fn gateways_agree_on_the_newest_value_of_each_key_also_after_a_crash() {
             }
             let expected = (0..10).map(|number| format!("n/{number}1"));
             assert_eq!((found, pages), (expected.collect::<Vec<_>>(), 4));
+            let mut scan = table.pages("n/", 30);
+            let mut sizes = Vec::new();
+            while let Some(page) = scan.next_page().await {
+                sizes.push(page.len());
+            }
+            assert_eq!(sizes, [30, 30, 30, 9]);
         });
     }
     site.end();

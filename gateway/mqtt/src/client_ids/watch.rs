@@ -180,9 +180,8 @@ fn will_hash(key: &str, entry: &Entry) -> Option<u64> {
 /// By [`will_hash`], when the newest connection at another gateway began.
 async fn newest_wills(table: &Table, dead: &str) -> HashMap<u64, u64> {
     let mut newest: HashMap<u64, u64> = HashMap::new();
-    let mut after = None;
-    loop {
-        let (page, last) = table.page(CLIENT, after.as_deref(), STEP, |_| true);
+    let mut pages = table.pages(CLIENT, STEP);
+    while let Some(page) = pages.next_page().await {
         for Found { key, value, .. } in page {
             if let Some(entry) = Entry::read(&value).filter(|entry| entry.gateway() != dead)
                 && let Some((hash, since_ms)) = will_hash(&key, &entry).zip(entry.since_ms)
@@ -191,20 +190,15 @@ async fn newest_wills(table: &Table, dead: &str) -> HashMap<u64, u64> {
                 *known = since_ms.max(*known);
             }
         }
-        after = last;
-        if after.is_none() {
-            return newest;
-        }
-        tokio::task::yield_now().await;
     }
+    newest
 }
 
 /// Takes over all connections of a gateway that died.
 async fn bury(mqtt: &Arc<Mqtt>, table: &Arc<Table>, dead: &str) -> Result<()> {
     let newest = newest_wills(table, dead).await;
-    let mut after = None;
-    loop {
-        let (page, last) = table.page(CLIENT, after.as_deref(), STEP, |_| true);
+    let mut pages = table.pages(CLIENT, STEP);
+    while let Some(page) = pages.next_page().await {
         let read = |found: Found| Some((Entry::read(&found.value)?, found.key));
         let lost = page.into_iter().filter_map(read).filter(|(entry, _)| entry.gateway() == dead);
         let mut adopting = Vec::new();
@@ -218,12 +212,8 @@ async fn bury(mqtt: &Arc<Mqtt>, table: &Arc<Table>, dead: &str) -> Result<()> {
         }
         let adopted = join_all(adopting).await;
         adopted.into_iter().collect::<Result<()>>()?;
-        after = last;
-        if after.is_none() {
-            return Ok(());
-        }
-        tokio::task::yield_now().await;
     }
+    Ok(())
 }
 
 /// Takes over the will of a connection, as if that had just ended here.
