@@ -288,6 +288,20 @@ fn after_a_restart_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_
 }
 
 #[test]
+fn after_a_crash_of_its_gateway_a_client_that_returns_with_a_new_id_leaves_no_will() {
+    let folder = tempfile::tempdir().unwrap();
+    let site = site(&folder);
+    let [killed, other] = gateways(&site, &["--mqtt-checkpoint-interval=1s"]);
+    let _devices = ["", "lost"].map(|client| device(&killed, client, 0));
+    let mut watcher = watcher(&other);
+    killed.kill();
+    let _returned = device(&other, "", 0);
+    assert_eq!(next(&mut watcher), "lost gone");
+    expect_no_will(&mut watcher, "");
+    end([other], site);
+}
+
+#[test]
 fn a_refused_connect_cancels_no_will() {
     let folder = tempfile::tempdir().unwrap();
     let mut site = site(&folder).keeping_ports();

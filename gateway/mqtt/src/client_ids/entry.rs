@@ -63,6 +63,13 @@ impl Entry {
         serde_json::from_slice(bytes).ok()
     }
 
+    /// Whether a connection with the same user and will, begun at `since_ms`, is this one's client. One that
+    /// began before `alive_ms`, when a crashed gateway was last alive, is another device.
+    pub(super) fn is_continued_at(&self, since_ms: u64, alive_ms: u64) -> bool {
+        let follows_crash = self.due_ms.is_none() && since_ms >= alive_ms;
+        (self.is_handed_over || follows_crash) && Some(since_ms) > self.since_ms
+    }
+
     /// The gateway that has the connection.
     pub(super) fn gateway(&self) -> &str {
         self.holder.split_once('/').map_or("", |(gateway, _)| gateway)
@@ -233,6 +240,14 @@ mod tests {
             });
             assert_eq!(fates, [Fate::Replaced, Fate::Held]);
         }
+    }
+
+    #[test]
+    fn only_a_connection_after_the_crash_continues_an_open_one() {
+        let open = Entry { since_ms: Some(10), ..Entry::default() };
+        assert!(open.is_continued_at(30, 20));
+        assert!(!open.is_continued_at(15, 20) && !open.is_continued_at(9, 5));
+        assert!(!Entry { due_ms: Some(50), ..open }.is_continued_at(30, 20));
     }
 
     #[test]

@@ -30,6 +30,8 @@ const NOTE: &str = "silent/";
 const NOTES: u32 = 3;
 /// Records that are looked at, or written, in one step.
 const STEP: usize = 1_000;
+/// How far the clocks of gateways may differ.
+const CLOCK_SKEW_MS: u64 = 500;
 
 /// What was seen of another gateway.
 struct Seen {
@@ -197,6 +199,9 @@ async fn newest_wills(table: &Table, dead: &str) -> HashMap<u64, u64> {
 /// Takes over all connections of a gateway that died.
 async fn bury(mqtt: &Arc<Mqtt>, table: &Arc<Table>, dead: &str) -> Result<()> {
     let newest = newest_wills(table, dead).await;
+    let beat = table.get(&format!("{BEAT}{dead}"));
+    let beat_ms = beat.and_then(|beat| str::from_utf8(&beat).ok()?.parse().ok());
+    let alive_ms = beat_ms.unwrap_or(u64::MAX).saturating_sub(CLOCK_SKEW_MS);
     let mut pages = table.pages(CLIENT, STEP);
     while let Some(page) = pages.next_page().await {
         let read = |found: Found| Some((Entry::read(&found.value)?, found.key));
@@ -205,7 +210,7 @@ async fn bury(mqtt: &Arc<Mqtt>, table: &Arc<Table>, dead: &str) -> Result<()> {
         for (mut entry, key) in lost {
             // A client without a fixed id returns under another one, and its will would say that it is offline.
             let returned_ms = will_hash(&key, &entry).and_then(|hash| newest.get(&hash).copied());
-            if entry.is_handed_over && returned_ms > entry.since_ms {
+            if returned_ms.is_some_and(|since_ms| entry.is_continued_at(since_ms, alive_ms)) {
                 entry.will = None;
             }
             adopting.push(adopt(mqtt, table, key, entry));
