@@ -37,6 +37,8 @@ const OPENING_POLL: Duration = Duration::from_millis(20);
 const PAUSE: Duration = Duration::from_secs(1);
 /// Changes that wait for whoever follows them.
 const CHANGES: usize = 4_096;
+/// A table that keeps tombstones has at least this many of the newest, and at most twice as many.
+const TOMBSTONES: usize = 16_384;
 
 /// Where a record is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +56,10 @@ pub type Reading = BoxFuture<'static, Position>;
 
 /// What a gateway keeps of a record.
 pub trait Value: Clone + Send + 'static {
-    /// Reads a record whose body is not empty.
+    /// Whether the fence and the observer get recent tombstones as values.
+    const KEEPS_TOMBSTONES: bool = false;
+
+    /// Reads a record. Its body is empty only with `KEEPS_TOMBSTONES`.
     fn read(record: &Record) -> Self;
 }
 
@@ -107,6 +112,8 @@ struct Entry<T> {
 
 struct State<T> {
     entries: BTreeMap<Arc<str>, Entry<T>>,
+    /// Of keys without an entry, in two generations, the newer one first.
+    tombstones: [HashMap<Arc<str>, T>; 2],
     /// The sums of `entries`, by user.
     usages: HashMap<Arc<str>, TableUsage>,
     /// The topic's queues, and the next offset of each. Also those of a broker that is offline: without
@@ -383,13 +390,15 @@ impl<T: Value> Table<T> {
                 continue;
             };
             let value = Some(record).filter(|record| !record.body().is_empty()).map(T::read);
+            let tombstone = (T::KEEPS_TOMBSTONES && value.is_none()).then(|| T::read(record));
+            let old = state.last(&key);
+            let new = value.as_ref().or(tombstone.as_ref());
             if let Some(observer) = self.observer.get() {
-                observer(
-                    &key,
-                    offset,
-                    state.entries.get(&key).map(|entry| &entry.value),
-                    value.as_ref(),
-                );
+                observer(&key, offset, old, new);
+            }
+            let is_fenced = old.zip(new).is_some_and(|(old, new)| !(self.replaces)(old, new));
+            if T::KEEPS_TOMBSTONES && !is_fenced {
+                state.set_tombstone(&key, tombstone);
             }
             let entry = |value| Entry {
                 value,
@@ -401,8 +410,6 @@ impl<T: Value> Table<T> {
             };
             let is_followed = self.changes.receiver_count() > 0;
             let told = value.clone().filter(|_| is_followed);
-            let both = state.entries.get(&key).zip(value.as_ref());
-            let is_fenced = both.is_some_and(|(old, new)| !(self.replaces)(&old.value, new));
             let is_news = is_fenced || state.set(&key, queue, record.stored_at(), value.map(entry));
             if is_news && is_followed {
                 let position = Position { queue: record.queue().clone(), offset };
@@ -456,7 +463,28 @@ impl<T> Entry<T> {
 impl<T: Clone> State<T> {
     fn new(queues: Vec<Queue>) -> State<T> {
         let queues = queues.into_iter().map(|queue| (queue, 0)).collect();
-        State { entries: BTreeMap::new(), usages: HashMap::new(), queues }
+        State {
+            entries: BTreeMap::new(),
+            tombstones: Default::default(),
+            usages: HashMap::new(),
+            queues,
+        }
+    }
+
+    /// The value of a key, or its tombstone.
+    fn last(&self, key: &str) -> Option<&T> {
+        let value = self.entries.get(key).map(|entry| &entry.value);
+        value.or_else(|| self.tombstones.iter().find_map(|generation| generation.get(key)))
+    }
+
+    fn set_tombstone(&mut self, key: &Arc<str>, tombstone: Option<T>) {
+        let [newer, older] = &mut self.tombstones;
+        older.remove(key);
+        newer.remove(key);
+        newer.extend(tombstone.map(|tombstone| (Arc::clone(key), tombstone)));
+        if newer.len() >= TOMBSTONES {
+            *older = std::mem::take(newer);
+        }
     }
 
     /// The number of a queue here.
@@ -558,6 +586,14 @@ async fn read<T: Value>(table: &Weak<Table<T>>, consumer: &mut PullConsumer) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_newest_tombstones_are_kept() {
+        let mut state = State::new(Vec::new());
+        (0..2 * TOMBSTONES).for_each(|at| state.set_tombstone(&at.to_string().into(), Some(at)));
+        let kept = [TOMBSTONES - 1, TOMBSTONES].map(|at| state.last(&at.to_string()));
+        assert_eq!(kept, [None, Some(&TOMBSTONES)]);
+    }
 
     #[test]
     fn of_two_queues_the_later_record_counts() {

@@ -18,7 +18,7 @@
 //! | `subscriptions.rs`, `start.rs` | a client's subscriptions, and where each begins |
 //! | `index.rs` | where the messages are that a session has missed |
 //! | `shared.rs` | subscriptions that several clients share |
-//! | `retained.rs`, `retaining.rs` | how retained messages are served, and how they change |
+//! | `retained.rs`, `retaining.rs`, `corrections.rs` | how retained messages are served, and how they change |
 //! | `conversation.rs` | a cluster that answers at once, for the fuzz target and tests |
 //!
 //! What has to outlive a gateway is in tables that all gateways read. `docs/clients/mqtt.md` says what works.
@@ -33,6 +33,7 @@ mod admission;
 mod client_ids;
 mod connection;
 mod conversation;
+mod corrections;
 mod framing;
 pub mod fuzzing;
 mod index;

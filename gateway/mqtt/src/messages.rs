@@ -20,7 +20,7 @@ const SYSTEM: &str = "RMQ_SYS_";
 /// Quality of service, if it is not 1.
 const QOS: &str = "mqtt.qos";
 /// The publisher wants that the message is kept for later subscribers.
-const RETAIN: &str = "mqtt.retain";
+pub(crate) const RETAIN: &str = "mqtt.retain";
 /// Id of the client that published the message.
 const CLIENT: &str = "mqtt.client";
 /// When nobody wants the message any more, in ms since 1970.

@@ -185,7 +185,10 @@ async fn send_in_turn(
     let is_undecided = may_be_stored || outcome.as_ref().is_err_and(|it| it.reason == Reason::Busy);
     if let Some((write, reading)) = retained.filter(|_| !is_undecided) {
         // The next message of its client is checked against the limit with this one.
-        write.settle(reading.await, outcome.is_err()).await;
+        let position = reading.await;
+        if outcome.is_err() {
+            write.undo(position).boxed().await;
+        }
     }
     outcome
 }

@@ -8,6 +8,7 @@
 //! - it gets no kept message after a newer one of the same name.
 
 use super::Mqtt;
+use super::corrections::{CORRECTION, Revision};
 use super::mailbox::Mailbox;
 use super::messages::Delivery;
 use super::names;
@@ -16,13 +17,13 @@ use super::retaining::PendingWrites;
 use super::shared::{self, Done, Feeder};
 use ringmq::{Admin, Record, Result};
 use ringmq_gateway_base::compacted::{Found, Position, Table, Value};
-use ringmq_gateway_base::time::now_ms;
+use ringmq_gateway_base::time::{now_ms, unix_ms};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::{OnceCell, oneshot};
 
 /// Larger bodies are left in the log until a client wants them.
@@ -41,7 +42,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Kept {
     delivery: Arc<Delivery>,
     has_body: bool,
-    stored_at: SystemTime,
+    pub(crate) revision: Revision,
+    /// When it was first stored, by its broker's clock.
+    pub(crate) stored_ms: u64,
     /// The topic that it was published to, which is its record's tag. Gateways of 0.3.0 write none.
     topic: Option<Box<str>>,
 }
@@ -52,11 +55,14 @@ impl Kept {
     pub(crate) fn is_orphan(&self, mqtt: &Mqtt) -> bool {
         let place = mqtt.rules.place(&self.delivery.name);
         let place = place.filter(|place| self.topic.as_deref() == Some(&**place.topic));
-        place.is_some_and(|place| mqtt.accounts.was_deleted(place.topic, self.stored_at))
+        let stored_at = UNIX_EPOCH + Duration::from_millis(self.stored_ms);
+        place.is_some_and(|place| mqtt.accounts.was_deleted(place.topic, stored_at))
     }
 }
 
 impl Value for Kept {
+    const KEEPS_TOMBSTONES: bool = true;
+
     fn read(record: &Record) -> Kept {
         let mut delivery = Delivery::read(record, record.keys().concat());
         let has_body = delivery.body.len() <= BODY_BYTES;
@@ -64,7 +70,14 @@ impl Value for Kept {
             delivery.body = Arc::default();
         }
         let topic = record.tag().map(Box::from);
-        Kept { delivery: Arc::new(delivery), has_body, stored_at: record.stored_at(), topic }
+        let correction =
+            record.property(CORRECTION).and_then(|json| serde_json::from_str(json).ok());
+        let revision = Revision { offset: record.offset(), correction: correction.map(Arc::new) };
+        let stored_ms = match &revision.correction {
+            Some(correction) => correction.stored_ms,
+            None => unix_ms(record.stored_at()).unsigned_abs(),
+        };
+        Kept { delivery: Arc::new(delivery), has_body, revision, stored_ms, topic }
     }
 }
 
@@ -80,8 +93,16 @@ pub(crate) struct Store {
 
 impl Store {
     pub(crate) async fn table(&self, mqtt: &Mqtt) -> Result<&Arc<Table<Kept>>> {
-        let open = || Table::open(&mqtt.client, TOPIC, mqtt.config.mqtt_send_timeout);
-        self.table.get_or_try_init(open).await
+        self.table.get_or_try_init(|| Box::pin(self.open(mqtt))).await
+    }
+
+    async fn open(&self, mqtt: &Mqtt) -> Result<Arc<Table<Kept>>> {
+        let replaces = |old: &Kept, new: &Kept| new.revision.replaces(&old.revision);
+        let limit = mqtt.config.mqtt_send_timeout;
+        let table = Table::<Kept>::open_fenced(&mqtt.client, TOPIC, limit, replaces).await?;
+        let pending = Arc::clone(&self.pending);
+        table.observe(move |name, _, old, new| pending.observe(name, old, new));
+        Ok(table)
     }
 
     /// Frees the space of expired messages. That reads all of them, so a user at its limit does not do it often.

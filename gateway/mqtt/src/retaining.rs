@@ -1,76 +1,85 @@
 //! Changes the retained messages: limits, the undoing of a rejected publish, and deleted topics.
 //!
-//! Invariants:
-//! - when the last publish in flight for an MQTT topic is rejected, the last accepted value is restored.
-//!   A gateway knows only its own: if two reject the same MQTT topic at once, a rejected value can stay;
-//! - a value that a client retains during such a correction stays.
+//! Invariant: a rejected publish is undone before its client gets the error (`corrections.rs`).
 
 use super::Mqtt;
-use super::messages;
+use super::corrections::{CORRECTION, Correction, WriteHistory};
+use super::messages::{self, RETAIN};
 use super::packet::{Publish, Reason, Refusal};
 use super::retained::{Kept, record_at};
 use super::rules::Place;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use ringmq::{Admin, Message, Result};
+use ringmq::{Admin, Message, Queue, Result};
 use ringmq_gateway_base::Config;
-use ringmq_gateway_base::compacted::{Found, Position, Table, Writing};
+use ringmq_gateway_base::compacted::{Found, Position, Table, Value, Writing};
 use ringmq_gateway_base::homes;
 use ringmq_gateway_base::time::now_ms;
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
-use tokio::sync::broadcast::error::TryRecvError;
+use tokio::sync::Semaphore;
 
 /// Retained messages of a deleted topic that are deleted together.
 const SWEEP_STEP: usize = 128;
 /// Pause after a failure to delete them.
 const SWEEP_PAUSE: Duration = Duration::from_secs(5);
+/// Rejected publishes that are undone at a time. Each holds a retained message in memory.
+const UNDOING_MAX: usize = 32;
+/// Pause before a further correction, which the next publish to a busy MQTT topic makes needless.
+const FOLLOW_UP_PAUSE: Duration = Duration::from_millis(10);
 
-/// By MQTT topic, the publishes of this gateway whose brokers have not decided yet.
-#[derive(Default)]
-pub(crate) struct PendingWrites(Mutex<HashMap<String, PendingTopic>>);
-
-#[derive(Default)]
-struct PendingTopic {
-    writers: usize,
-    /// The newest record that stands.
-    accepted: Option<Position>,
-    /// The offset of the newest one that does not, and whether it is a tombstone.
-    rejected: Option<(u64, bool)>,
+/// The MQTT topics that this gateway is writing.
+pub(crate) struct PendingWrites {
+    histories: Mutex<HashMap<String, WriteHistory>>,
+    undoing: Semaphore,
 }
 
-impl PendingWrites {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, PendingTopic>> {
-        self.0.lock().expect("nothing panics with it locked")
+impl Default for PendingWrites {
+    fn default() -> PendingWrites {
+        PendingWrites { histories: Mutex::default(), undoing: Semaphore::new(UNDOING_MAX) }
     }
 }
 
-/// The retained copy of one publish.
+impl PendingWrites {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, WriteHistory>> {
+        self.histories.lock().expect("nothing panics with it locked")
+    }
+
+    /// Takes a record of any gateway.
+    pub(crate) fn observe(&self, name: &str, old: Option<&Kept>, new: Option<&Kept>) {
+        if let Some((history, new)) = self.lock().get_mut(name).zip(new) {
+            history.read(old.map(|old| &old.revision), &new.revision);
+        }
+    }
+}
+
+/// A change of one retained message, until it is final.
 pub(crate) struct RetainedWrite {
     table: Arc<Table<Kept>>,
     admin: Admin,
     pending: Arc<PendingWrites>,
     name: String,
-    is_tombstone: bool,
-    /// It is among the writers of its MQTT topic.
-    is_counted: bool,
+    joined: usize,
 }
 
 impl Drop for RetainedWrite {
     fn drop(&mut self) {
         let mut all = self.pending.lock();
-        if let Some(topic) = all.get_mut(&self.name).filter(|_| self.is_counted) {
-            topic.writers -= 1;
-            if topic.writers == 0 {
-                all.remove(&self.name);
-            }
+        if all.get_mut(&self.name).is_some_and(|history| history.leave(self.joined)) {
+            all.remove(&self.name);
         }
     }
 }
 
 impl RetainedWrite {
+    fn new(mqtt: &Mqtt, table: Arc<Table<Kept>>, name: String) -> RetainedWrite {
+        let pending = Arc::clone(&mqtt.retained.pending);
+        let joined = pending.lock().entry(name.clone()).or_default().join();
+        RetainedWrite { table, admin: mqtt.admin.clone(), pending, name, joined }
+    }
+
     /// Applies the limits to a message with the retain flag, and begins to write it. The order of these calls
     /// is that of the messages of an MQTT topic.
     pub(crate) async fn begin(
@@ -91,53 +100,61 @@ impl RetainedWrite {
             let charged = mqtt.accounts.charge(user, stored_bytes, message).await;
             message = charged.map_err(Refusal::from)?;
         }
-        let pending = Arc::clone(&mqtt.retained.pending);
-        let first = || {
-            let current = table.find(&name).filter(|found| !found.value.is_orphan(mqtt));
-            PendingTopic {
-                accepted: current.map(|found| found.position),
-                ..PendingTopic::default()
-            }
-        };
-        pending.lock().entry(name.clone()).or_insert_with(first).writers += 1;
-        let admin = mqtt.admin.clone();
-        let write = RetainedWrite { table, admin, pending, name, is_tombstone, is_counted: true };
+        let write = RetainedWrite::new(mqtt, table, name);
         let writing = write.table.begin_write(&write.name, message).await;
         Ok((write, writing))
     }
 
-    /// Takes the decision of the topic's broker on the publish whose copy is at this position.
-    pub(crate) async fn settle(mut self, position: Position, is_rejected: bool) {
-        let Some((expected, source)) = self.decide(position, is_rejected) else { return };
-        if let Err(error) =
-            Box::pin(replace(&self.admin, &self.table, &self.name, expected, source)).await
-        {
+    /// Undoes the publish whose copy is at this position, because the broker of its topic has rejected it.
+    pub(crate) async fn undo(self, position: Position) {
+        // The semaphore is never closed.
+        let _permit = self.pending.undoing.acquire().await;
+        let Some(correction) = self.plan(|history| history.reject(position.offset)) else { return };
+        if let Err(error) = self.correct(&position.queue, correction).await {
             tracing::warn!(%error, topic = self.name, "a rejected MQTT message stays retained");
         }
     }
 
-    /// If a value has to be restored, returns the offset of the current one, and the position of that value.
-    fn decide(
-        &mut self,
-        position: Position,
-        is_rejected: bool,
-    ) -> Option<(Option<u64>, Option<Position>)> {
-        let mut all = self.pending.lock();
-        let topic = all.get_mut(&self.name)?;
-        if is_rejected {
-            topic.rejected = topic.rejected.max(Some((position.offset, self.is_tombstone)));
-        } else if topic.accepted.as_ref().is_none_or(|known| known.offset < position.offset) {
-            topic.accepted = Some(position);
+    fn plan(&self, plan: impl FnOnce(&WriteHistory) -> Option<Correction>) -> Option<Correction> {
+        self.pending.lock().get(&self.name).and_then(plan)
+    }
+
+    /// Writes a correction, and those that have to follow it.
+    async fn correct(&self, queue: &Queue, mut correction: Correction) -> Result<()> {
+        loop {
+            let message = self.message(queue, correction).await?;
+            let written = self.table.write(&self.name, message).await?.offset;
+            if self.plan(|history| history.follow_up(written)).is_none() {
+                return Ok(());
+            }
+            tokio::time::sleep(FOLLOW_UP_PAUSE).await;
+            let Some(next) = self.plan(|history| history.follow_up(written)) else {
+                return Ok(());
+            };
+            correction = next;
         }
-        if topic.writers > 1 {
-            // Under this lock, so that one of the writers is the last.
-            topic.writers -= 1;
-            self.is_counted = false;
-            return None;
+    }
+
+    async fn message(&self, queue: &Queue, mut correction: Correction) -> Result<Message> {
+        let mut message = Message::new(TOPIC, Bytes::new());
+        let source =
+            correction.source.map(|it| Position { queue: queue.clone(), offset: it.offset });
+        if let Some(position) = source
+            && let Some(record) = record_at(&self.admin, &position).await?
+            && record.keys() == [self.name.as_str()]
+        {
+            correction.stored_ms = Kept::read(&record).stored_ms;
+            message = Message::new(TOPIC, record.body().to_vec());
+            message = record.tag().into_iter().fold(message, Message::tag);
+            for (key, value) in record.properties() {
+                // The correction takes the place of the flag, in case the message has the most properties.
+                if key != RETAIN && key != CORRECTION {
+                    message = message.property(key, value);
+                }
+            }
         }
-        let (offset, is_tombstone) = topic.rejected?;
-        let is_newest = topic.accepted.as_ref().is_none_or(|known| known.offset < offset);
-        is_newest.then(|| ((!is_tombstone).then_some(offset), topic.accepted.clone()))
+        // Numbers can always be serialized.
+        Ok(message.property(CORRECTION, serde_json::to_string(&correction).unwrap_or_default()))
     }
 }
 
@@ -174,51 +191,6 @@ fn check_limits(
     })
 }
 
-/// If the value of an MQTT topic is at the `expected` offset, replaces it by the one at `source`, or deletes it.
-/// A log has no conditional write, so a value that arrives in between is written again.
-async fn replace(
-    admin: &Admin,
-    table: &Arc<Table<Kept>>,
-    name: &str,
-    expected: Option<u64>,
-    mut source: Option<Position>,
-) -> Result<()> {
-    let mut changes = table.changes();
-    if table.find(name).map(|found| found.position.offset) != expected {
-        return Ok(());
-    }
-    loop {
-        let mut message = Message::new(TOPIC, Bytes::new());
-        if let Some(position) = source.take()
-            && let Some(record) = record_at(admin, &position).await?
-        {
-            let copy = Message::new(TOPIC, record.body().to_vec());
-            let copy = record.tag().into_iter().fold(copy, |copy, tag| copy.tag(tag));
-            message = record
-                .properties()
-                .into_iter()
-                .fold(copy, |copy, (key, value)| copy.property(key, value));
-        }
-        let body = message.body().clone();
-        let written = table.write(name, message).await?;
-        loop {
-            match changes.try_recv() {
-                Ok(change) if *change.key != *name => {}
-                Ok(change) if change.position.offset >= written.offset => break,
-                // Other gateways may write the same tombstone, or restore the same value.
-                Ok(change) if change.value.is_some() => source = Some(change.position),
-                Ok(_) | Err(TryRecvError::Lagged(_)) => {}
-                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
-            }
-        }
-        let Some(hidden) = &source else { return Ok(()) };
-        let is_same = record_at(admin, hidden).await?.is_none_or(|it| *it.body() == *body);
-        if is_same || table.find(name).is_some_and(|found| found.position.offset > written.offset) {
-            return Ok(());
-        }
-    }
-}
-
 /// Deletes the retained messages of deleted topics, for as long as the gateway runs.
 pub(crate) async fn follow_deletions(mqtt: Arc<Mqtt>) {
     let mut endings = mqtt.accounts.endings();
@@ -246,11 +218,13 @@ async fn sweep(mqtt: &Mqtt) -> Result<()> {
     let mut pages = table.pages("", SWEEP_STEP);
     while let Some(mut page) = pages.next_page().await {
         page.retain(|found| found.value.is_orphan(mqtt));
-        let mut deletions = Vec::new();
-        for Found { key, position, .. } in &page {
-            deletions.push(replace(&mqtt.admin, table, key, Some(position.offset), None));
-        }
+        let deletions: Vec<_> = page.into_iter().map(|found| delete(mqtt, table, found)).collect();
         try_join_all(deletions).await?;
     }
     Ok(())
+}
+
+async fn delete(mqtt: &Mqtt, table: &Arc<Table<Kept>>, found: Found<Kept>) -> Result<()> {
+    let write = RetainedWrite::new(mqtt, Arc::clone(table), found.key.to_string());
+    write.correct(&found.position.queue, found.value.revision.deletion()).await
 }

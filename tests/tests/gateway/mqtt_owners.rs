@@ -7,7 +7,7 @@ use super::mqtt_sessions::address;
 use super::signatures::guarded_gateway;
 use crate::access::teams::start;
 use crate::access::users::{Guarded, password};
-use ringmq::{Permission, TopicSpec};
+use ringmq::{Client, MessageType, Permission, TopicSpec};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC;
 use ringmq_tests::mqtt::packet::{Packet, Qos, SessionExpiryInterval, WillDelayInterval, v5_0};
 use ringmq_tests::mqtt::{Mqtt, Version};
@@ -15,6 +15,7 @@ use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::Process;
 use ringmq_tests::site::read_topic;
 use ringmq_tests::wait::{eventually, until};
+use std::collections::BTreeMap;
 
 const QUOTA_EXCEEDED: u8 = 0x97;
 
@@ -153,6 +154,15 @@ fn retained(gateway: &Process) -> Vec<(String, usize)> {
     all.map(|one| (one.name, one.body.len())).collect()
 }
 
+/// The topics and sizes of the retained messages that compaction would leave.
+async fn compacted(client: &Client) -> Vec<(String, usize)> {
+    let mut last = BTreeMap::new();
+    for record in read_topic(client, MQTT_RETAINED_TOPIC).await.values().flatten() {
+        last.insert(record.keys().concat(), record.body().len());
+    }
+    last.into_iter().filter(|(_, bytes)| *bytes > 0).collect()
+}
+
 #[test]
 fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
     let site = gateway_site(&["--mqtt-topics=#=mqtt;z=other", "--mqtt-send-timeout=3s"]);
@@ -183,6 +193,41 @@ fn retained_messages_survive_a_rejected_publish_and_end_with_their_topic() {
         .await;
     });
     assert_eq!(retained(site.gateway()), [("a".to_owned(), 4)]);
+}
+
+#[test]
+fn publishes_that_two_gateways_reject_at_once_change_no_retained_message() {
+    // The topic of the other two takes no plain messages, so it rejects each at once.
+    let rejecting = ["--mqtt-topics=#=delayed"];
+    let site = gateway_site(&[]).with_gateway(&rejecting).with_gateway(&rejecting);
+    let delayed = TopicSpec::new("delayed").message_type(MessageType::Delay);
+    site.run(async |client| client.admin().create_topic(delayed).await.unwrap());
+    let [mut accepted, mut rejected @ ..] =
+        [0, 1, 2].map(|at| Mqtt::connect(address(&site.gateways[at]), Version::V5_0, ""));
+    accepted.retain("z", b"x");
+    let mut expected = Vec::new();
+    for round in 10..34 {
+        let topic = round.to_string();
+        accepted.retain(&topic, b"1");
+        let bodies = ["rejected", "", "rejected too"];
+        for body in bodies {
+            rejected
+                .iter_mut()
+                .for_each(|it| it.begin_retained(&topic, body.as_bytes(), Vec::new()));
+        }
+        // Meanwhile, the value is deleted, left alone or replaced.
+        let bytes = round % 3;
+        if bytes != 1 {
+            accepted.retain(&topic, &vec![7; bytes]);
+        }
+        for _ in bodies {
+            rejected.iter_mut().for_each(|it| assert!(it.acknowledged().unwrap() >= 0x80));
+        }
+        expected.extend((bytes > 0).then_some((topic, bytes)));
+    }
+    site.gateways.iter().for_each(|gateway| assert_eq!(retained(gateway), expected));
+    expected.push(("z".to_owned(), 1));
+    assert_eq!(site.run(async |client| compacted(&client).await), expected);
 }
 
 #[test]

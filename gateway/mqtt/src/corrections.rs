@@ -1,0 +1,266 @@
+//! Which retained value an MQTT topic has after rejected publishes, at any number of gateways. No I/O.
+//!
+//! A record is a client's publish, or a gateway's *correction*: a copy of an earlier value, or a tombstone. Each
+//! rejection is announced by a correction, because another gateway may be about to restore the rejected value.
+//!
+//! Invariants:
+//! - readers ignore a correction whose writer had not read the newest publish, so none hides an accepted one;
+//! - a writer reads its correction back, and writes another if what came in between has outdated it. So when all
+//!   have finished, the last record, which compaction keeps, has the newest value that was not rejected.
+
+use serde::{Deserialize, Serialize};
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+/// The property of a record with its [`Correction`], as JSON.
+pub(crate) const CORRECTION: &str = "mqtt.correction";
+
+/// Where the value of a publish can be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ValueSource {
+    /// The offset of the publish.
+    origin: u64,
+    /// That of the publish or of a copy.
+    pub(crate) offset: u64,
+}
+
+/// All publishes after `fallback` are rejected, up to the offset `last`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RejectedRange {
+    fallback: Option<ValueSource>,
+    last: u64,
+}
+
+impl RejectedRange {
+    fn contains(&self, source: ValueSource) -> bool {
+        source.origin <= self.last && self.fallback.is_none_or(|it| it.origin < source.origin)
+    }
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Correction {
+    /// The offset of the newest publish that its writer had read.
+    head: u64,
+    /// What it copies. `None`: it is a tombstone.
+    pub(crate) source: Option<ValueSource>,
+    /// When that was first stored, in ms since 1970, so that a copy ends with the same topic.
+    pub(crate) stored_ms: u64,
+    rejected: Vec<RejectedRange>,
+}
+
+/// A record of an MQTT topic, without its message.
+#[derive(Debug, Clone)]
+pub(crate) struct Revision {
+    pub(crate) offset: u64,
+    pub(crate) correction: Option<Arc<Correction>>,
+}
+
+impl Revision {
+    pub(crate) fn replaces(&self, old: &Revision) -> bool {
+        self.correction.is_none() || self.head() >= old.head()
+    }
+
+    /// Deletes this value, and no newer one.
+    pub(crate) fn deletion(&self) -> Correction {
+        Correction { head: self.head(), ..Correction::default() }
+    }
+
+    fn head(&self) -> u64 {
+        self.correction.as_ref().map_or(self.offset, |correction| correction.head)
+    }
+
+    fn source(&self) -> Option<ValueSource> {
+        let origin = match &self.correction {
+            Some(correction) => correction.source?.origin,
+            None => self.offset,
+        };
+        Some(ValueSource { origin, offset: self.offset })
+    }
+}
+
+/// The records of an MQTT topic since the oldest write of this gateway that is in flight.
+#[derive(Default)]
+pub(crate) struct WriteHistory {
+    /// Each with the value before it.
+    records: VecDeque<(Revision, Option<ValueSource>)>,
+    /// The last record that was not ignored.
+    current: Option<Revision>,
+    read_count: usize,
+    /// The `read_count` at which each write began, in order.
+    writers: VecDeque<usize>,
+}
+
+impl WriteHistory {
+    /// Adds a writer. Returns the argument for `leave`.
+    pub(crate) fn join(&mut self) -> usize {
+        self.writers.push_back(self.read_count);
+        self.read_count
+    }
+
+    /// Removes a writer. Returns whether it was the last.
+    pub(crate) fn leave(&mut self, joined: usize) -> bool {
+        self.writers.remove(self.writers.partition_point(|other| *other < joined));
+        let needed = self.writers.front().map_or(0, |oldest| self.read_count - oldest);
+        self.records.drain(..self.records.len().saturating_sub(needed));
+        self.writers.is_empty()
+    }
+
+    /// Takes the next record. `old`: what the table has so far.
+    pub(crate) fn read(&mut self, old: Option<&Revision>, new: &Revision) {
+        if self.current.take_if(|current| current.offset >= new.offset).is_some() {
+            // The compacted topic was replaced.
+            self.records.clear();
+        }
+        let old = self.current.take().or_else(|| old.cloned());
+        self.records.push_back((new.clone(), old.as_ref().and_then(Revision::source)));
+        self.read_count += 1;
+        self.current = old.filter(|old| !new.replaces(old)).or_else(|| Some(new.clone()));
+    }
+
+    /// The correction for the rejected publish at this offset.
+    pub(crate) fn reject(&self, offset: u64) -> Option<Correction> {
+        let (_, before) = self.records.iter().find(|(record, _)| record.offset == offset)?;
+        self.correction(vec![RejectedRange { fallback: self.resolve(*before, &[]), last: offset }])
+    }
+
+    /// What remains to be written after the correction at this offset, which has been read back.
+    pub(crate) fn follow_up(&self, offset: u64) -> Option<Correction> {
+        let index = self.records.iter().position(|(record, _)| record.offset == offset)?;
+        let written = self.records[index].0.correction.as_ref()?;
+        let mut rejected = written.rejected.clone();
+        // A write that began only then knows no earlier rejection. It may fall back to the value of that
+        // moment, or to one that the correction names.
+        let value = match self.records.get(index + 1) {
+            Some((_, before)) => *before,
+            None => self.current.as_ref()?.source(),
+        };
+        if let Some(source) = value.filter(|_| self.resolve(value, &[]) != value) {
+            rejected.push(RejectedRange { fallback: Some(source), last: source.origin });
+        }
+        for range in &mut rejected {
+            range.fallback = self.resolve(range.fallback, &[]);
+        }
+        let next = self.correction(rejected)?;
+        let (last, _) = self.records.back()?;
+        let is_done = next.rejected == written.rejected
+            && next.head == last.head()
+            && next.source == last.source();
+        (!is_done).then_some(next)
+    }
+
+    fn correction(&self, rejected: Vec<RejectedRange>) -> Option<Correction> {
+        let current = self.current.as_ref()?;
+        let source = self.resolve(current.source(), &rejected);
+        Some(Correction { head: current.head(), source, stored_ms: 0, rejected })
+    }
+
+    /// The newest value up to `source` that neither a record nor `more` rejects.
+    fn resolve(&self, source: Option<ValueSource>, more: &[RejectedRange]) -> Option<ValueSource> {
+        let corrections =
+            self.records.iter().rev().filter_map(|(record, _)| record.correction.as_ref());
+        let ranges = corrections.flat_map(|correction| &correction.rejected).chain(more);
+        let mut source = source?;
+        while let Some(range) = ranges.clone().find(|range| range.contains(source)) {
+            source = range.fallback?;
+        }
+        Some(source)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::Random;
+
+    /// A gateway, which reads the log at its own pace.
+    #[derive(Default)]
+    struct ModelGateway {
+        next: usize,
+        table: Option<Revision>,
+        history: Option<WriteHistory>,
+    }
+
+    impl ModelGateway {
+        fn read(&mut self, log: &[Revision]) {
+            for record in log.iter().skip(self.next) {
+                self.history.iter_mut().for_each(|it| it.read(self.table.as_ref(), record));
+                if self.table.as_ref().is_none_or(|old| record.replaces(old)) {
+                    self.table = Some(record.clone());
+                }
+                self.next += 1;
+            }
+        }
+    }
+
+    /// The next step of a publish.
+    enum WriteStep {
+        Join,
+        Append(Option<Correction>),
+        ReadBack(usize),
+    }
+
+    fn origin(record: Option<&Revision>) -> Option<u64> {
+        Some(record?.source()?.origin)
+    }
+
+    fn interleave(seed: u64) {
+        let mut random = Random(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut gateways: [ModelGateway; 4] = Default::default();
+        let mut reader = ModelGateway::default();
+        let mut log = Vec::new();
+        let mut accepted = None;
+        let mut writers = Vec::from_iter((0..8).map(|_| (random.below(4), 0, WriteStep::Join)));
+        let in_flight = 2 + random.below(4);
+        while !writers.is_empty() {
+            gateways[random.below(4)].read(&log);
+            let index = random.below(writers.len().min(in_flight));
+            let (gateway, joined, step) = &mut writers[index];
+            let gateway = &mut gateways[*gateway];
+            match step {
+                WriteStep::Join => {
+                    *joined = gateway.history.get_or_insert_default().join();
+                    *step = WriteStep::Append(None);
+                }
+                WriteStep::Append(correction) => {
+                    let correction = correction.take().map(Arc::new);
+                    *step = WriteStep::ReadBack(log.len());
+                    log.push(Revision { offset: log.len() as u64, correction });
+                }
+                WriteStep::ReadBack(at) => {
+                    gateway.read(&log[..=*at]);
+                    let history = gateway.history.as_ref().unwrap();
+                    let next = match &log[*at].correction {
+                        Some(_) => history.follow_up(*at as u64),
+                        None if random.below(5) > 0 => history.reject(*at as u64),
+                        None => {
+                            accepted = accepted.max(Some(*at as u64));
+                            None
+                        }
+                    };
+                    if next.is_some() {
+                        *step = WriteStep::Append(next);
+                    } else {
+                        gateway.history.take_if(|history| history.leave(*joined));
+                        writers.remove(index);
+                    }
+                }
+            }
+            reader.read(&log);
+            assert!(
+                origin(reader.table.as_ref()) >= accepted && log.len() < 100,
+                "seed {seed}: {log:?}"
+            );
+        }
+        assert_eq!(
+            [reader.table.as_ref(), log.last()].map(origin),
+            [accepted; 2],
+            "seed {seed}: {log:?}"
+        );
+    }
+
+    #[test]
+    fn the_newest_accepted_value_stays_in_any_order_of_writes() {
+        (1..=3_000).for_each(interleave);
+    }
+}
