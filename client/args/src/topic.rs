@@ -69,7 +69,7 @@ pub enum TopicVerb {
     /// Remove all messages of a topic, and keep its settings and offsets
     ///
     /// Groups skip what they had not consumed. Pending delayed messages and open transactions are
-    /// still delivered. A compacted topic cannot be purged.
+    /// still delivered, and retained MQTT messages stay. A compacted topic cannot be purged.
     Purge {
         /// The topic
         topic: String,

@@ -105,6 +105,12 @@ impl Accounts {
         }
     }
 
+    /// Whether a user is known to be deleted, and its name is unused.
+    pub fn has_deleted_users(&self) -> bool {
+        let users = self.users();
+        users.stamps.len() > users.by_name.len()
+    }
+
     /// Whether a topic is known to have been deleted after this time of a broker's clock.
     pub fn was_deleted(&self, topic: &str, after: SystemTime) -> bool {
         self.users().deleted_topics.get(topic).is_some_and(|deleted| *deleted > after)

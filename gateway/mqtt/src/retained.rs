@@ -17,6 +17,7 @@ use super::retaining::PendingWrites;
 use super::shared::{self, Done, Feeder};
 use ringmq::{Admin, Record, Result};
 use ringmq_gateway_base::compacted::{Found, Position, Table, Value};
+use ringmq_gateway_base::owners::Owner;
 use ringmq_gateway_base::time::{now_ms, unix_ms};
 use ringmq_schema::names::MQTT_RETAINED_TOPIC as TOPIC;
 use std::collections::VecDeque;
@@ -24,7 +25,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
-use tokio::sync::{OnceCell, oneshot};
+use tokio::sync::{Notify, OnceCell, oneshot};
 
 /// Larger bodies are left in the log until a client wants them.
 const BODY_BYTES: usize = 4 << 10;
@@ -47,16 +48,23 @@ pub(crate) struct Kept {
     pub(crate) stored_ms: u64,
     /// The topic that it was published to, which is its record's tag. Gateways of 0.3.0 write none.
     topic: Option<Box<str>>,
+    owner: Option<Owner>,
 }
 
 impl Kept {
-    /// Whether its topic has been deleted since it was retained. After a change of the mapping, neither
+    /// Whether its user or topic has been deleted since it was retained. After a change of the mapping, neither
     /// the old topic nor the new one takes it along.
     pub(crate) fn is_orphan(&self, mqtt: &Mqtt) -> bool {
-        let place = mqtt.rules.place(&self.delivery.name);
-        let place = place.filter(|place| self.topic.as_deref() == Some(&**place.topic));
         let stored_at = UNIX_EPOCH + Duration::from_millis(self.stored_ms);
-        place.is_some_and(|place| mqtt.accounts.was_deleted(place.topic, stored_at))
+        let is_deleted = |topic: &str| {
+            mqtt.accounts.was_deleted(topic, stored_at)
+                && mqtt
+                    .rules
+                    .place(&self.delivery.name)
+                    .is_some_and(|place| **place.topic == *topic)
+        };
+        self.owner.as_ref().is_some_and(|owner| mqtt.accounts.has_ended(owner))
+            || self.topic.as_deref().is_some_and(is_deleted)
     }
 }
 
@@ -77,7 +85,14 @@ impl Value for Kept {
             Some(correction) => correction.stored_ms,
             None => unix_ms(record.stored_at()).unsigned_abs(),
         };
-        Kept { delivery: Arc::new(delivery), has_body, revision, stored_ms, topic }
+        Kept {
+            delivery: Arc::new(delivery),
+            has_body,
+            revision,
+            stored_ms,
+            topic,
+            owner: Owner::of(record),
+        }
     }
 }
 
@@ -86,6 +101,8 @@ impl Value for Kept {
 pub(crate) struct Store {
     /// Opened when a client publishes a message to keep, or may get one.
     table: OnceCell<Arc<Table<Kept>>>,
+    /// Tells the sweep that the table is open.
+    pub(crate) opened: Notify,
     pub(crate) pending: Arc<PendingWrites>,
     /// When expired messages were last forgotten, in seconds since 1970.
     expired_second: AtomicU64,
@@ -102,6 +119,7 @@ impl Store {
         let table = Table::<Kept>::open_fenced(&mqtt.client, TOPIC, limit, replaces).await?;
         let pending = Arc::clone(&self.pending);
         table.observe(move |name, _, old, new| pending.observe(name, old, new));
+        self.opened.notify_one();
         Ok(table)
     }
 

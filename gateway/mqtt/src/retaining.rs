@@ -1,4 +1,4 @@
-//! Changes the retained messages: limits, the undoing of a rejected publish, and deleted topics.
+//! Changes the retained messages: limits, the undoing of a rejected publish, and deleted users and topics.
 //!
 //! Invariant: a rejected publish is undone before its client gets the error (`corrections.rs`).
 
@@ -21,10 +21,14 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
-/// Retained messages of a deleted topic that are deleted together.
+/// Retained messages that a sweep checks and deletes together.
 const SWEEP_STEP: usize = 128;
-/// Pause after a failure to delete them.
-const SWEEP_PAUSE: Duration = Duration::from_secs(5);
+/// Shortest pause between sweeps, each of which checks all retained messages.
+const SWEEP_PAUSE: Duration = Duration::from_secs(1);
+/// Pause after a sweep that failed.
+const SWEEP_BACKOFF: Duration = Duration::from_secs(5);
+/// Longest pause: a write that was in flight during a sweep can leave an orphan.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(600);
 /// Rejected publishes that are undone at a time. Each holds a retained message in memory.
 const UNDOING_MAX: usize = 32;
 /// Pause before a further correction, which the next publish to a busy MQTT topic makes needless.
@@ -191,20 +195,28 @@ fn check_limits(
     })
 }
 
-/// Deletes the retained messages of deleted topics, for as long as the gateway runs.
+/// Deletes the retained messages of deleted users and topics, for as long as the gateway runs.
 pub(crate) async fn follow_deletions(mqtt: Arc<Mqtt>) {
     let mut endings = mqtt.accounts.endings();
+    let mut is_open = false;
     loop {
-        let mapped = mqtt.rules.topics("#");
-        if mapped.iter().any(|topic| mqtt.accounts.was_deleted(topic, UNIX_EPOCH))
+        let was_deleted = |topic: &Arc<str>| mqtt.accounts.was_deleted(topic, UNIX_EPOCH);
+        let has_deletions =
+            mqtt.accounts.has_deleted_users() || mqtt.rules.topics("#").iter().any(was_deleted);
+        if (is_open || has_deletions)
             && let Err(error) = sweep(&mqtt).await
         {
-            tracing::debug!(%error, "retained messages of a deleted topic are deleted later");
-            tokio::time::sleep(SWEEP_PAUSE).await;
+            tracing::debug!(%error, "orphaned retained messages are deleted later");
+            tokio::time::sleep(SWEEP_BACKOFF).await;
             continue;
         }
-        // The gateway has the sender.
-        let _ = endings.changed().await;
+        tokio::time::sleep(SWEEP_PAUSE).await;
+        tokio::select! {
+            // The gateway has the sender.
+            _ = endings.changed() => {}
+            () = mqtt.retained.opened.notified() => is_open = true,
+            () = tokio::time::sleep(SWEEP_INTERVAL) => {}
+        }
     }
 }
 

@@ -18,7 +18,7 @@ pub fn serve(
     Box::pin(connection::serve(mqtt, stream, needs_tls))
 }
 
-/// Starts the tasks that watch other gateways and deleted topics, and checkpoint sessions.
+/// Starts the tasks that watch other gateways and deletions, and checkpoint sessions.
 pub fn spawn(mqtt: &Arc<Mqtt>, tasks: &mut JoinSet<()>) {
     tasks.spawn(client_ids::watch_gateways(Arc::clone(mqtt)));
     tasks.spawn(retaining::follow_deletions(Arc::clone(mqtt)));

@@ -108,6 +108,26 @@ fn sessions_and_wills_end_with_their_user() {
     assert_eq!(root.arrived().unwrap().body, b"here");
 }
 
+/// promise: teams
+#[test]
+fn retained_messages_survive_a_purge_and_end_with_their_user() {
+    let (gateway, _brokers, cluster) = cluster(&["--mqtt-retained-max=2"]);
+    let [mut dev, mut root] = ["dev", "root"].map(|user| login(&gateway, Version::V5_0, user));
+    dev.retain("dev/3", b"old");
+    root.retain("dev/3", b"root");
+    ["dev/1", "dev/2"].iter().for_each(|topic| dev.retain(topic, b"old"));
+    cluster.ok(&["topic", "purge", "mqtt"]);
+    cluster.ok(&["user", "rm", "dev"]);
+    create_user(&cluster);
+    refresh_users(&gateway);
+    assert_eq!(root.subscribe("dev/#", 1), 1);
+    assert_eq!(root.arrived().unwrap().body, b"root");
+    let mut dev = login(&gateway, Version::V5_0, "dev");
+    for topic in ["dev/4", "dev/5"] {
+        eventually("the old messages do not count", || retains(&mut dev, topic, b"new") == 0);
+    }
+}
+
 #[test]
 fn a_denied_subscription_continues_when_it_is_allowed_again() {
     let (gateway, _brokers, cluster) = cluster(&[]);
