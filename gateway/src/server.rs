@@ -179,6 +179,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         tasks.spawn(accept_all(protocols.clone(), listeners, of_brokers));
         tasks.spawn(look_after(protocols.clone()));
         protocols.rocketmq.spawn(&mut tasks);
+        amqp::spawn(&protocols.amqp, &mut tasks);
         if mqtt_port.is_some() {
             mqtt::spawn(&protocols.mqtt, &mut tasks);
         }

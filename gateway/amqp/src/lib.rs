@@ -63,5 +63,5 @@ mod transactions;
 mod unsettled;
 mod value;
 
-pub use service::{close, serve, take_over};
+pub use service::{close, serve, spawn, take_over};
 pub use state::Amqp;

@@ -1,12 +1,13 @@
 //! What the gateway's server calls. The futures are boxed, so that the protocol is compiled in this
 //! crate, and a connection takes only the memory that its own protocol needs.
 
-use crate::{Amqp, client, transactions};
+use crate::{Amqp, charges, client, transactions};
 use futures_util::future::BoxFuture;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
+use tokio::task::JoinSet;
 
 /// Serves one connection until it ends.
 pub fn serve(
@@ -15,6 +16,11 @@ pub fn serve(
     needs_tls: bool,
 ) -> BoxFuture<'static, io::Result<()>> {
     Box::pin(client::serve(amqp, stream, needs_tls))
+}
+
+/// Starts the task that tells other gateways what users store in temporary destinations.
+pub fn spawn(amqp: &Arc<Amqp>, tasks: &mut JoinSet<()>) {
+    tasks.spawn(charges::maintain(Arc::clone(amqp)));
 }
 
 /// Completes the transactions of gateways that died.

@@ -1,7 +1,7 @@
 //! What the connections of AMQP clients share: which ids are taken, who consumes which subscription, and that
 //! the gateway stops.
 
-use super::charges::Ledgers;
+use super::charges::{self, Ledgers};
 use super::decisions::Decisions;
 use super::expiry::SweptQueues;
 use super::refusal::{Condition, Refusal};
@@ -94,5 +94,7 @@ impl Amqp {
         while self.closing.receiver_count() > 0 && begun.elapsed() < limit {
             tokio::time::sleep(CLOSING_STEP).await;
         }
+        let _ =
+            tokio::time::timeout(limit.saturating_sub(begun.elapsed()), charges::share(self)).await;
     }
 }

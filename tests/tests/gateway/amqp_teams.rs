@@ -64,6 +64,33 @@ fn temporary_queues_count_towards_the_stored_bytes_of_their_sender() {
     eventually("a purge frees them", || is(&client.send(link, "x", &[], None).unwrap(), ACCEPTED));
 }
 
+/// promise: bounded
+#[test]
+fn temporary_queues_count_over_all_gateways_and_their_restarts() {
+    let (stopped, _broker, cluster) = start(&["--max-stored-bytes=1MiB"]);
+    let body = "x".repeat(20_000);
+    let fill = |gateway: &Process| {
+        let mut client = login(gateway);
+        let address = client.dynamic(0);
+        let link = client.producer(&address);
+        (0..30).take_while(|_| is(&client.send(link, &body, &[], None).unwrap(), ACCEPTED)).count()
+    };
+    assert_eq!(fill(&stopped), 30);
+    assert_eq!(stopped.terminate(), Some(0));
+    let running = guarded_gateway(&cluster, &[]);
+    assert!((21..=23).contains(&fill(&running)));
+    let other = guarded_gateway(&cluster, &[]);
+    let mut client = login(&other);
+    let address = client.dynamic(0);
+    let link = client.producer(&address);
+    // These alone would not reach the limit.
+    let mut attempts = 0..1_000;
+    eventually("the other gateway counts them", || {
+        attempts.next().unwrap();
+        !is(&client.send(link, "x", &[], None).unwrap(), ACCEPTED)
+    });
+}
+
 #[test]
 fn subscriptions_count_as_groups_and_keep_the_restrictions_of_an_operator() {
     const GROUP: &str = "JMS-shop-link-0";
