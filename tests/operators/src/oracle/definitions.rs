@@ -6,7 +6,7 @@
 use super::knowledge::Knowledge;
 use super::{Event, Rule, Violation};
 use crate::driver::{BROKERS_MAX, Observation};
-use crate::step::{Broker, Field, Fields, Group, Object, SHORT_RETENTION_S, Step, Topic};
+use crate::step::{Broker, Field, Fields, Object, SHORT_RETENTION_S, Step, Topic};
 use std::collections::{BTreeMap, BTreeSet};
 
 type Values = BTreeSet<u64>;
@@ -43,8 +43,8 @@ impl Definitions {
             Step::Retire { .. } | Step::ResendDeadLetters | Step::RetryDeadLetters => {
                 self.0.keys().copied().collect()
             }
-            // Delayed messages fall due by themselves, and snapshots do not say when a group last popped.
-            Step::Start { .. } => vec![Object::Topic(Topic::Delay), Object::Group(Group::Pop)],
+            // Delayed messages fall due by themselves.
+            Step::Start { .. } => vec![Object::Topic(Topic::Delay)],
             step => step.objects(),
         };
         for object in objects {

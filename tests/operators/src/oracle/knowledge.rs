@@ -28,8 +28,6 @@ pub(super) struct Knowledge {
     pub(super) has_restored: bool,
     /// A drained broker takes no new topics.
     has_drained: bool,
-    /// The topics that were created while a broker was drained.
-    declined: BTreeSet<Object>,
     /// The topics whose queues may have moved.
     pub(super) moved: BTreeSet<Topic>,
 }
@@ -60,11 +58,6 @@ impl Knowledge {
                 for informed in &mut self.informed {
                     informed.remove(&broker);
                 }
-            }
-            Step::Create { object: object @ Object::Topic(_), .. }
-                if !self.topology.drained.is_empty() && self.may_begin(object, event.index) =>
-            {
-                self.declined.insert(object);
             }
             Step::RestartNameServers => self.listed.clone_from(&online),
             Step::Forget(broker) => {
@@ -125,8 +118,7 @@ impl Knowledge {
 
     /// Whether this step may have begun an incarnation of the object.
     pub(super) fn may_begin(&self, object: Object, index: usize) -> bool {
-        self.declined.contains(&object)
-            || self.incarnations.get(&object).is_some_and(|steps| steps.contains(&index))
+        self.incarnations.get(&object).is_some_and(|steps| steps.contains(&index))
     }
 
     pub(super) fn all_online(&self) -> bool {
