@@ -3,6 +3,7 @@
 use crate::beginnings::Broker;
 use crate::definitions::tell;
 use crate::desk::{Desk, Files, numbers, run};
+use crate::pop::{self, Asked};
 use ringmq_core::discard::Reason;
 use ringmq_core::offline::{Check, Event, TrashScan, Walk};
 use ringmq_core::seam::CatchUp;
@@ -351,6 +352,26 @@ fn a_group_survives_only_with_a_newer_commit_and_its_tombstone_keeps_its_stamp()
     tell(&mut idle, &mut used);
     assert_eq!([life(&mut idle, "g"), life(&mut used, "g")], [None, Some(tombstone.life + 1)]);
     assert_eq!(list(&mut idle, 0, |it| it.entries().unwrap().get(0).offsets()), 1);
+}
+
+#[test]
+fn a_group_survives_only_with_a_newer_pop_also_after_snapshots() {
+    for (is_newer, restarts) in [(false, 0), (false, 2), (true, 0), (true, 2)] {
+        let mut desk = open();
+        let topic = create(&mut desk);
+        let groups = ["g", "other"].map(|name| pop::group(&mut desk, name));
+        send(&mut desk, topic, 0..1);
+        assert_eq!(Asked::new(groups[0], topic).take(&mut desk).len(), 1);
+        let tombstone = Tombstone::now(&mut desk, "g");
+        send(&mut desk, topic, 1..2);
+        assert!(!Asked::new(groups[usize::from(!is_newer)], topic).take(&mut desk).is_empty());
+        for _ in 0..restarts {
+            churn(&mut desk);
+            desk = desk.reopened();
+        }
+        tombstone.reach(&mut desk);
+        assert_eq!(life(&mut desk, "g").is_some(), is_newer, "after {restarts} restarts");
+    }
 }
 
 #[test]

@@ -68,6 +68,7 @@ fn seeds_that_have_found_bugs_stay_clean() {
         (154, "an alter on a stale broker without queues"),
         (2096, "a restored target of a move"),
         (4651, "a topic that grows twice"),
+        (7337, "a pop group on a broker that ran after its deletion"),
     ];
     for (seed, what) in seeds {
         assert_eq!(run(&draw(seed), seed, None).violations, [], "{what}");

@@ -161,7 +161,11 @@ impl Page {
             self.add(Some(group), slice);
         }
         let Some(flights) = state.pops.get(group.id, queue) else { return Ok(()) };
-        let writer = || OpWriter::new(group.id, state.pops.now_ms(cx.now));
+        let writer = || {
+            let mut ops = OpWriter::new(group.id, state.pops.now_ms(cx.now));
+            ops.add(queue, Op::Used { at_ms: flights.used_ms() });
+            ops
+        };
         let mut ops = writer();
         if from == 0 {
             ops.add(queue, Op::Begin { next: flights.next() });

@@ -91,7 +91,7 @@ impl<B: Block> Poppers<B> {
             let Ahead { found, left, end, why } = look_ahead(cx, at, next, room, taking);
             let mut left = left.into_iter().peekable();
             if let Some((_, position, _)) = found.last() {
-                cx.state.pops.has_reached(group, id, *position);
+                cx.state.pops.has_reached(group, id, *position, cx.now);
             }
             let visible = cx.state.queues.at(taking.wanted(at).slot).visible;
             for (offset, position, bytes) in found {

@@ -399,6 +399,8 @@ fn begin_queues<M: Memory>(
         let op = Op::Begin { next: next.clamp(queue.min, queue.next) };
         cx.state.pops.apply(parked.group, wanted.id, op);
         ops.add(wanted.id, op);
+        let at_ms = cx.state.pops.now_ms(cx.now);
+        cx.state.pops.apply(parked.group, wanted.id, Op::Used { at_ms });
         cx.report_start(parked.group, wanted.id.topic, out);
     }
 }

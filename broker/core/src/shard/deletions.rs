@@ -127,7 +127,7 @@ impl<M: Memory> Context<M> {
 
 /// Whether a topic has messages that were stored after this time, or a group has consumed since.
 fn has_newer(state: &State, object: ObjectId, at_ms: i64) -> bool {
-    // Snapshots do not say when a delayed message was sent or a group popped, only when they were written.
+    // Snapshots do not say when a delayed message was sent, only when they were written.
     let ran_later = state.pops.logged_ms() > at_ms;
     match object {
         ObjectId::Topic(topic) => {
@@ -143,7 +143,7 @@ fn has_newer(state: &State, object: ObjectId, at_ms: i64) -> bool {
             let mut commits = state.offsets.after(Some(first)).take_while(|(of, ..)| *of == group);
             let mut pops = state.pops.from(first).take_while(|(of, ..)| *of == group);
             commits.any(|(.., progress)| progress.committed_ms > at_ms)
-                || pops.any(|(.., flights)| flights.reached() > 0 || ran_later)
+                || pops.any(|(.., flights)| flights.used_ms() > at_ms)
         }
     }
 }

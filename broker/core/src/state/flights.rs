@@ -62,6 +62,7 @@ pub(crate) struct Flights {
     /// Position in the log of the last new message that was handed out. It only decides which queue
     /// is served first, and is not logged.
     reached: u64,
+    used_ms: i64,
     flights: OffsetMap<Flight>,
     /// Messages that can be handed out, with the time from which they can.
     due: DueSet,
@@ -76,7 +77,7 @@ pub(crate) struct Flights {
 }
 
 impl PartialEq for Flights {
-    /// The lists follow from `flights`, and the log does not have the other fields.
+    /// The lists follow from `flights`, and replay need not give the same other fields.
     fn eq(&self, other: &Flights) -> bool {
         self.next == other.next && self.after(None).eq(other.after(None))
     }
@@ -93,6 +94,12 @@ impl Flights {
     /// Position in the log up to which new messages were handed out; 0 if it is not known.
     pub(crate) fn reached(&self) -> u64 {
         self.reached
+    }
+
+    /// When the group last began or got new messages, by [`Pops::now_ms`]. After a replay, any later
+    /// record of the queue counts too.
+    pub(crate) fn used_ms(&self) -> i64 {
+        self.used_ms
     }
 
     /// Every message before this offset is done.
@@ -208,12 +215,13 @@ impl Flights {
     pub(crate) fn apply(&mut self, op: Op) {
         match op {
             Op::Begin { next } => {
-                let attempts_max = self.attempts_max;
-                *self = Flights { next, attempts_max, ..Flights::default() };
+                let Flights { attempts_max, used_ms, .. } = *self;
+                *self = Flights { next, attempts_max, used_ms, ..Flights::default() };
             }
             Op::Next { next } => self.next = self.next.max(next),
             Op::Out { offset, flight } => self.put(offset, flight),
             Op::Done { offset } => self.end(offset),
+            Op::Used { at_ms } => self.used_ms = self.used_ms.max(at_ms),
         }
     }
 
@@ -382,9 +390,11 @@ impl Pops {
     }
 
     /// Notes the position of the last new message that was handed out.
-    pub(crate) fn has_reached(&mut self, group: u32, queue: QueueId, position: u64) {
+    pub(crate) fn has_reached(&mut self, group: u32, queue: QueueId, position: u64, now: Now) {
+        let now_ms = self.now_ms(now);
         if let Some(flights) = self.queues.get_mut(&(group, queue)) {
             flights.reached = position;
+            flights.used_ms = now_ms;
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! u8 version, then
-//! 7 Time   i64 when it was written
+//! 7 Time   i64 when the group used the queues that follow. The last one: when it was written
 //! 1 Queue  u32 group, u32 topic, u32 queue: what follows is about it
 //! 2 Begin  u64 next: the group begins here, or was set back; nothing is in flight
 //! 3 Next   u64 next: messages below it are in flight or done
@@ -30,6 +30,9 @@ pub(crate) enum Op {
     Out { offset: u64, flight: Flight },
     /// The message is done.
     Done { offset: u64 },
+    /// The group used the queue at this time. A reader gets it before the queue's other ops. Only a copy of
+    /// older state writes it: otherwise it is the time of the record.
+    Used { at_ms: i64 },
 }
 
 /// Consecutive offsets with the same change, to which more may be added.
@@ -48,13 +51,16 @@ pub(crate) struct OpWriter {
     group: u32,
     queue: Option<QueueId>,
     run: Option<Run>,
+    now_ms: i64,
+    /// The last time in `bytes`.
+    time_ms: i64,
 }
 
 impl OpWriter {
     pub(crate) fn new(group: u32, now_ms: i64) -> OpWriter {
         let mut bytes = vec![VERSION, 7];
         bytes.extend_from_slice(&now_ms.to_le_bytes());
-        OpWriter { bytes, group, queue: None, run: None }
+        OpWriter { bytes, group, queue: None, run: None, now_ms, time_ms: now_ms }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -75,6 +81,9 @@ impl OpWriter {
     }
 
     pub(crate) fn add(&mut self, queue: QueueId, op: Op) {
+        if let Op::Used { at_ms } = op {
+            self.set_time(at_ms);
+        }
         if self.queue != Some(queue) {
             self.end_run();
             self.queue = Some(queue);
@@ -95,12 +104,22 @@ impl OpWriter {
             }
             Op::Out { offset, flight } => self.extend(offset, Some(flight)),
             Op::Done { offset } => self.extend(offset, None),
+            Op::Used { .. } => {}
         }
     }
 
     pub(crate) fn finish(mut self) -> Vec<u8> {
         self.end_run();
+        self.set_time(self.now_ms);
         self.bytes
+    }
+
+    fn set_time(&mut self, at_ms: i64) {
+        if self.time_ms != at_ms {
+            self.put_next(7, at_ms as u64);
+            self.time_ms = at_ms;
+            self.queue = None;
+        }
     }
 
     fn extend(&mut self, offset: u64, flight: Option<Flight>) {
@@ -159,7 +178,9 @@ pub(crate) fn read(payload: &[u8], mut visit: impl FnMut(u32, QueueId, Op)) -> O
         let tag = reader.u8()?;
         if tag == 1 {
             let group = reader.u32()?;
-            about = Some((group, QueueId { topic: reader.u32()?, queue: reader.u32()? }));
+            let queue = QueueId { topic: reader.u32()?, queue: reader.u32()? };
+            about = Some((group, queue));
+            visit(group, queue, Op::Used { at_ms: written_ms });
             continue;
         }
         if tag == 7 {

@@ -371,6 +371,7 @@ fn pop_slice<M: Memory>(
     let mut ops = OpWriter::new(first.0, cx.state.pops.now_ms(now));
     for (group, queue, flights) in cx.state.pops.from(first) {
         ops.set_group(group);
+        ops.add(queue, Op::Used { at_ms: flights.used_ms() });
         let after = after.take().filter(|_| (group, queue) == first);
         if after.is_none() {
             ops.add(queue, Op::Begin { next: flights.next() });

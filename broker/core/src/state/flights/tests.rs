@@ -87,6 +87,7 @@ fn random_operations_agree_with_a_naive_model() {
                     model.flights.push((offset, flight));
                     model.next = model.next.max(offset + 1);
                 }
+                Op::Used { .. } => {}
                 Op::Done { offset } => model.flights.retain(|(other, _)| *other != offset),
             }
             flights.apply(op);
