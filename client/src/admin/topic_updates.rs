@@ -114,7 +114,7 @@ impl Admin {
             let change = Change { opcode: Opcode::AlterTopic, operation: ALTER, name, spreads };
             let stamp = new_change();
             self.ask_all(change, &brokers, |fbb| {
-                let topic = Some(topic_table(fbb, &spec, stamp));
+                let topic = Some(topic_table(fbb, &spec, stamp, false));
                 wire::AlterTopic::create(fbb, &wire::AlterTopicArgs { topic })
             })
             .await?;

@@ -72,26 +72,19 @@ impl Admin {
             places.retain(|place| owner.is_none_or(|owner| owner == *place));
             let before = self.routes().ask_route_once(self.acts_for().as_ref(), name).await;
             // Creating needs no permission to see the route.
-            let is_new = match before {
-                Ok(None) => true,
+            let (is_new, route) = match before {
+                Ok(None) => (true, None),
                 Ok(Some(route)) => {
                     keep_to_layout(&route, &spec, &mut places)?;
-                    false
+                    (false, Some(route))
                 }
-                Err(error) if error.kind() == ErrorKind::Denied => false,
+                Err(error) if error.kind() == ErrorKind::Denied => (false, None),
                 Err(error) => return Err(error.during(operation)),
             };
             if spec.latest_per_key {
                 self.check_compaction(operation, name, &places).await?;
             }
-            let (opcode, spreads, stamp) =
-                (Opcode::CreateTopic, spec.brokers.is_empty(), new_change());
-            let change = Change { opcode, operation, name, spreads };
-            let made = self.ask_all(change, &places, |fbb| {
-                let topic = Some(topic_table(fbb, &spec, stamp));
-                wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
-            });
-            let made = made.await?;
+            let made = self.send_creation(&spec, &places, route.as_deref()).await?;
             let is_ordered =
                 spec.message_type == MessageType::Fifo || spec.latest_per_key || owner.is_some();
             let is_fixed = is_new && is_ordered && self.fix_new(&spec, &made).await?;
@@ -108,6 +101,42 @@ impl Admin {
             })
             .await
         })
+    }
+
+    /// Returns the brokers that have the topic afterwards. Those that have it already judge the request first.
+    /// On the others it must not count as a second creation, whose safer defaults would apply everywhere.
+    async fn send_creation<'a>(
+        &self,
+        spec: &TopicSpec,
+        brokers: &[&'a str],
+        route: Option<&TopicRoute>,
+    ) -> Result<Vec<&'a str>> {
+        let spreads = spec.brokers.is_empty();
+        let change = Change {
+            opcode: Opcode::CreateTopic,
+            operation: "create topic",
+            name: spec.name.as_str(),
+            spreads,
+        };
+        let stamp = new_change();
+        let (having, lacking): (Vec<&str>, Vec<&str>) = brokers
+            .iter()
+            .copied()
+            .partition(|broker| spreads && route.is_some_and(|it| it.master(broker).is_some()));
+        let mut made = Vec::new();
+        for brokers in [having, lacking] {
+            let provisional = !made.is_empty();
+            let sent = self.ask_all(change, &brokers, |fbb| {
+                let topic = Some(topic_table(fbb, spec, stamp, provisional));
+                wire::CreateTopic::create(fbb, &wire::CreateTopicArgs { topic })
+            });
+            match sent.await {
+                // They are all drained.
+                Err(error) if provisional && error.status() == Some(Status::NotWritable) => {}
+                done => made.extend(done?),
+            }
+        }
+        Ok(made)
     }
 
     /// Fails if a change needs rate limits or priorities, and a broker does not know them.
@@ -450,6 +479,7 @@ pub(super) fn topic_table(
     fbb: &mut Tables,
     spec: &TopicSpec,
     change: u64,
+    provisional: bool,
 ) -> WIPOffset<wire::Topic<'static>> {
     let name = Some(fbb.create_string(&spec.name));
     let retention = spec.retention.map_or(0, |retention| retention.as_millis());
@@ -469,6 +499,7 @@ pub(super) fn topic_table(
         shared: spec.brokers.is_empty(),
         change,
         named: Some(spec.named.0),
+        provisional,
         ..wire::TopicArgs::default()
     };
     wire::Topic::create(fbb, &args)

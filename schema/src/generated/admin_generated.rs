@@ -1199,6 +1199,7 @@ impl<'a> Topic<'a> {
   pub const VT_MAX_CONSUME_RATE: ::flatbuffers::VOffsetT = 36;
   pub const VT_PLACES: ::flatbuffers::VOffsetT = 38;
   pub const VT_NAMED: ::flatbuffers::VOffsetT = 40;
+  pub const VT_PROVISIONAL: ::flatbuffers::VOffsetT = 42;
 
   #[inline]
   pub unsafe fn init_from_table(table: ::flatbuffers::Table<'a>) -> Self {
@@ -1224,6 +1225,7 @@ impl<'a> Topic<'a> {
     builder.add_id(args.id);
     if let Some(x) = args.name { builder.add_name(x); }
     if let Some(x) = args.named { builder.add_named(x); }
+    builder.add_provisional(args.provisional);
     builder.add_latest_per_key(args.latest_per_key);
     builder.add_shared(args.shared);
     builder.add_flush(args.flush);
@@ -1381,6 +1383,14 @@ impl<'a> Topic<'a> {
     // which contains a valid value in this slot
     unsafe { self._tab.get::<u16>(Topic::VT_NAMED, None)}
   }
+  /// Only in `CreateTopic`: other brokers have the topic, and their settings will replace these.
+  #[inline]
+  pub fn provisional(&self) -> bool {
+    // Safety:
+    // Created from valid Table for this object
+    // which contains a valid value in this slot
+    unsafe { self._tab.get::<bool>(Topic::VT_PROVISIONAL, Some(false)).unwrap()}
+  }
 }
 
 impl ::flatbuffers::Verifiable for Topic<'_> {
@@ -1408,6 +1418,7 @@ impl ::flatbuffers::Verifiable for Topic<'_> {
      .visit_field::<u32>("max_consume_rate", Self::VT_MAX_CONSUME_RATE, false)?
      .visit_field::<::flatbuffers::ForwardsUOffset<::flatbuffers::Vector<'_, u8>>>("places", Self::VT_PLACES, false)?
      .visit_field::<u16>("named", Self::VT_NAMED, false)?
+     .visit_field::<bool>("provisional", Self::VT_PROVISIONAL, false)?
      .finish();
     Ok(())
   }
@@ -1432,6 +1443,7 @@ pub struct TopicArgs<'a> {
     pub max_consume_rate: Option<u32>,
     pub places: Option<::flatbuffers::WIPOffset<::flatbuffers::Vector<'a, u8>>>,
     pub named: Option<u16>,
+    pub provisional: bool,
 }
 impl<'a> Default for TopicArgs<'a> {
   #[inline]
@@ -1456,6 +1468,7 @@ impl<'a> Default for TopicArgs<'a> {
       max_consume_rate: None,
       places: None,
       named: None,
+      provisional: false,
     }
   }
 }
@@ -1542,6 +1555,10 @@ impl<'a: 'b, 'b, A: ::flatbuffers::Allocator + 'a> TopicBuilder<'a, 'b, A> {
     self.fbb_.push_slot_always::<u16>(Topic::VT_NAMED, named);
   }
   #[inline]
+  pub fn add_provisional(&mut self, provisional: bool) {
+    self.fbb_.push_slot::<bool>(Topic::VT_PROVISIONAL, provisional, false);
+  }
+  #[inline]
   pub fn new(_fbb: &'b mut ::flatbuffers::FlatBufferBuilder<'a, A>) -> TopicBuilder<'a, 'b, A> {
     let start = _fbb.start_table();
     TopicBuilder {
@@ -1579,6 +1596,7 @@ impl ::core::fmt::Debug for Topic<'_> {
       ds.field("max_consume_rate", &self.max_consume_rate());
       ds.field("places", &self.places());
       ds.field("named", &self.named());
+      ds.field("provisional", &self.provisional());
       ds.finish()
   }
 }

@@ -69,6 +69,7 @@ fn seeds_that_have_found_bugs_stay_clean() {
         (2096, "a restored target of a move"),
         (4651, "a topic that grows twice"),
         (7337, "a pop group on a broker that ran after its deletion"),
+        (8209, "a repeated create right after an undrain"),
     ];
     for (seed, what) in seeds {
         assert_eq!(run(&draw(seed), seed, None).violations, [], "{what}");

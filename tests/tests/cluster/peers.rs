@@ -234,3 +234,25 @@ fn commands_change_only_the_selected_cluster() {
     assert!(ok(&site, "--cluster-name default group ls").contains("billing"));
     assert_eq!(site.run(async |client| bounds(&client, "orders").await), sent);
 }
+
+#[test]
+fn a_repeated_create_right_after_an_undrain_changes_no_setting() {
+    let site = start(&["a", "b"]);
+    ok(&site, "cluster drain b");
+    for _ in 0..2 {
+        ok(&site, "topic create orders --queues 1 --retention 1h");
+    }
+    ok(&site, "cluster undrain b");
+    let refused = ringmq(&site.namesrv(), "topic create orders --retention 9d");
+    assert!(refused.err.contains("exists"), "{refused:?}");
+    ok(&site, "topic create orders");
+    site.run(async |client| {
+        until("both have the first settings", async || {
+            let found = client.admin().describe_topic("orders").await.unwrap();
+            let found =
+                found.iter().map(|it| (it.write_queues, it.retention.map(|time| time.as_secs())));
+            found.eq([(1, Some(3600)); 2])
+        })
+        .await;
+    });
+}

@@ -207,7 +207,9 @@ impl Changes {
         cx.check_topic_limit(&settings.name)?;
         let id = cx.state.registry.next_topic_id();
         let life = cx.new_life(false, &settings.name, stamp);
-        let origin = Origin { life, changed: life, everywhere: shared, own: !shared };
+        // Without a stamp, no setting takes part in a merge.
+        let changed = if shared && request.provisional() { 0 } else { life };
+        let origin = Origin { life, changed, everywhere: shared, own: !shared };
         let change = Change::Topic { id, settings };
         cx.check_format(change.format())?;
         self.change(cx, origin, change, Some(asker), out);

@@ -1,7 +1,7 @@
 //! Creates, alters and deletes objects with the requests that `Admin` sends.
 
 use super::World;
-use super::requests::{Fallible, Tables};
+use super::requests::{Fallible, Tables, fail};
 use crate::modules::module;
 use ringmq_operators::{Field, Fields, Group, Object, Topic};
 use ringmq_schema::admin::{self, MessageType};
@@ -76,9 +76,21 @@ impl World {
         let fixed = before.as_ref().filter(|route| route.layout.is_some());
         let brokers = fixed.map_or_else(|| self.masters(), |route| route.hosts());
         let change = self.stamp();
-        let made = self.ask_all(&brokers, Opcode::CreateTopic, Status::NotWritable, |fbb| {
-            topic_request(fbb, topic, fields, Some(change), true)
-        })?;
+        let has_it = |at: &usize| before.as_ref().is_some_and(|route| route.masters.contains(at));
+        let (having, lacking): (Vec<usize>, Vec<usize>) = brokers.into_iter().partition(has_it);
+        let mut made = Vec::new();
+        for brokers in [having, lacking] {
+            let provisional = !made.is_empty();
+            made.extend(self.ask_each(
+                &brokers,
+                Opcode::CreateTopic,
+                Status::NotWritable,
+                |fbb| topic_request(fbb, topic, fields, Some(change), true, provisional),
+            )?);
+        }
+        if made.is_empty() {
+            return fail("no broker has created it");
+        }
         if before.is_some() {
             return Ok(());
         }
@@ -98,7 +110,7 @@ impl World {
         masters.retain(|at| only_on.is_none_or(|only| only == *at));
         let change = only_on.is_none().then(|| self.stamp());
         let altered = self.ask_all(&masters, Opcode::AlterTopic, Status::Ok, |fbb| {
-            topic_request(fbb, topic, &fields, change, false)
+            topic_request(fbb, topic, &fields, change, false, false)
         });
         altered.map(drop)
     }
@@ -216,6 +228,7 @@ fn topic_request(
     fields: &Fields,
     change: Option<u64>,
     creates: bool,
+    provisional: bool,
 ) -> WIPOffset<admin::CreateTopic<'static>> {
     use named::topic as number;
     let value = |field| value_of(fields, field);
@@ -250,6 +263,7 @@ fn topic_request(
         latest_per_key,
         shared: change.is_some(),
         change: change.unwrap_or(0),
+        provisional,
         named: Some(named.0),
         ..Default::default()
     };

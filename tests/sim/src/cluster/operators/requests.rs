@@ -78,6 +78,18 @@ impl World {
         excused: Status,
         build: impl Fn(&mut Tables) -> WIPOffset<T>,
     ) -> Fallible<Vec<usize>> {
+        let done = self.ask_each(brokers, opcode, excused, build)?;
+        if done.is_empty() { fail(format!("no broker has done it ({excused})")) } else { Ok(done) }
+    }
+
+    /// The same, but all may be excused.
+    pub(super) fn ask_each<T>(
+        &mut self,
+        brokers: &[usize],
+        opcode: Opcode,
+        excused: Status,
+        build: impl Fn(&mut Tables) -> WIPOffset<T>,
+    ) -> Fallible<Vec<usize>> {
         let (mut done, mut result) = (Vec::new(), Ok(()));
         for at in brokers {
             match self.ask((*at, 0), opcode, &build) {
@@ -90,8 +102,7 @@ impl World {
                 self.wait(1);
             }
         }
-        result?;
-        if done.is_empty() { fail(format!("no broker has done it ({excused})")) } else { Ok(done) }
+        result.map(|()| done)
     }
 
     pub(super) fn call(&mut self, to: ShardAddress, request: &[u8]) -> Fallible<Response> {
