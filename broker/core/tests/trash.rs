@@ -636,6 +636,32 @@ fn a_deleted_topic_with_moved_queues_keeps_its_later_alters() {
 }
 
 #[test]
+fn a_deleted_compacted_topic_keeps_its_later_alters_and_compacts_no_plain_successor() {
+    let args = |latest_per_key, retention_ms| {
+        let permission = write_permission(6, latest_per_key);
+        TopicArgs { latest_per_key, permission, retention_ms, ..Default::default() }
+    };
+    for is_compacted in [false, true] {
+        let [mut peer, mut stale] = [open(), open()];
+        define(&mut stale, Opcode::CreateTopic, &args(true, 9_000));
+        tell(&mut stale, &mut peer);
+        peer.advance(10);
+        peer.delete_topic("t");
+        define(&mut peer, Opcode::CreateTopic, &args(is_compacted, 5_000));
+        stale.advance(20);
+        define(&mut stale, Opcode::AlterTopic, &args(true, 7_000));
+        tell(&mut peer, &mut stale);
+        tell(&mut stale, &mut peer);
+        for desk in [peer, stale] {
+            let found = definition(&mut desk.reopened(), "t", |it| {
+                (it.topic().unwrap().retention_ms(), it.topic().unwrap().latest_per_key())
+            });
+            assert_eq!(found, Some((7_000, is_compacted)));
+        }
+    }
+}
+
+#[test]
 fn a_deletion_without_trash_erases_nothing_that_clock_skew_makes_older() {
     for (survives, kept) in [(false, 0..4), (true, 2..4)] {
         let mut desk = open();

@@ -104,6 +104,11 @@ impl Marks {
         self.covering(is_group, name, life).is_some()
     }
 
+    /// Whether this life of a topic directly follows a deleted one, as that of a survivor does.
+    pub(crate) fn is_survivor(&self, topic: &str, life: u64) -> bool {
+        self.has(false, topic, life.wrapping_sub(1))
+    }
+
     /// The first mark that ends this life.
     pub(crate) fn covering(&self, is_group: bool, name: &str, life: u64) -> Option<Origin> {
         let later = (is_group, name.to_owned(), life)..=(is_group, name.to_owned(), u64::MAX);

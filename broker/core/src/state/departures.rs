@@ -24,6 +24,9 @@ impl State {
         match change.change {
             Change::TopicDeleted { id } => return Some(self.forget_topic(id, permit)),
             Change::GroupDeleted { id } => self.forget_group(id, permit),
+            Change::Topic { id, ref settings } if !settings.latest_per_key => {
+                self.latest.forget_topic(id)
+            }
             _ => {}
         }
         Some(Vec::new())

@@ -336,7 +336,9 @@ impl State {
                 }
             }
             Item::Latest(topic, position, newest) => {
-                if !gone.topics.contains(&topic) {
+                let is_plain =
+                    self.registry.topic(topic).is_some_and(|it| !it.settings.latest_per_key);
+                if !gone.topics.contains(&topic) && !is_plain {
                     self.latest.put(topic, position, newest);
                 }
             }

@@ -273,6 +273,12 @@ impl Changes {
         let id = topic.id;
         let present = topic.definition();
         let mut ours = present.clone();
+        // What has outlived a deletion must not compact the messages of a plain successor.
+        if theirs.origin.life > ours.origin.life
+            && cx.state.registry.marks().is_survivor(name, ours.origin.life)
+        {
+            ours.settings.latest_per_key &= theirs.settings.latest_per_key;
+        }
         let layout = theirs.settings.layout.clone().max(ours.settings.layout.clone());
         if let Some(layout) = layout.filter(|_| names::group_of(name).is_none()) {
             let known = ours.settings.places();

@@ -272,8 +272,7 @@ impl Changes {
         cx.tell_shards(&DeletionMessage::Resume { number }, out);
     }
 
-    /// A topic with moved queues goes whole, but later alters stay, in an empty topic. Not so in a
-    /// compacted one, which would compact the messages of a plain successor.
+    /// A compacted topic or one with moved queues goes whole, but later alters stay, in an empty topic.
     fn remove_for_peer<M: Memory>(
         &mut self,
         cx: &mut Context<M>,
@@ -286,7 +285,7 @@ impl Changes {
             ObjectId::Group(_) => None,
         };
         let next = topic
-            .filter(|it| !it.settings.latest_per_key && it.is_altered_after(tombstone.changed))
+            .filter(|it| it.is_altered_after(tombstone.changed))
             .map(|it| it.surviving_topic(tombstone));
         let Some(next) = next else {
             return self.remove(cx, targets, tombstone.changed, None, out);

@@ -70,7 +70,7 @@ fn is_survivor<M: Memory>(cx: &Context<M>, topic: &Topic) -> bool {
     let name = &topic.settings.name;
     !topic.origin.everywhere
         && names::check_new_topic(name).is_ok()
-        && cx.state.registry.marks().has(false, name, topic.origin.life.wrapping_sub(1))
+        && cx.state.registry.marks().is_survivor(name, topic.origin.life)
 }
 
 fn write<'a>(

@@ -114,9 +114,7 @@ impl Definition {
             }
             Step::Alter { fields, only_on, .. } => {
                 let may_go_whole = match object {
-                    Object::Topic(topic) => {
-                        is_stale && (topic == Topic::Compacted || knowledge.has_skew())
-                    }
+                    Object::Topic(_) => is_stale && knowledge.has_skew(),
                     _ => is_stale && !is_revivable,
                 };
                 for (field, value) in fields {
