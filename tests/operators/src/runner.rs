@@ -6,7 +6,7 @@
 use crate::driver::{Driver, Outcome, Setup, Status};
 use crate::history::History;
 use crate::oracle::{Oracle, Rule, Violation, ranges};
-use crate::step::{Batch, MessageNumber, Object, Step, Topic};
+use crate::step::{Batch, Broker, MessageNumber, Object, Step, Topic};
 use crate::topology::Topology;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -93,14 +93,11 @@ impl Runner<'_> {
         for broker in self.topology.stopped.clone() {
             self.perform(Step::Start { broker, released: false })?;
         }
-        // Every disk that knew of a retirement may be lost, and the last release records none.
+        // The last release records no retirement.
         let has_released = Topology::new(self.setup).is_mixed()
             || self.journal.iter().any(|it| matches!(it.0, Step::Start { released: true, .. }));
         for broker in self.topology.decommissioned.clone() {
-            let mut later = self.journal.iter().skip_while(|it| it.0 != Step::Decommission(broker));
-            if has_released
-                || later.any(|it| matches!(it.0, Step::Restore(_) | Step::Salvage { .. }))
-            {
+            if has_released || self.has_lost_retirement(broker) {
                 self.perform(Step::Forget(broker))?;
             }
         }
@@ -109,6 +106,22 @@ impl Runner<'_> {
         }
         self.perform(Step::Wait { ms: SETTLE_MS + 1000 * self.topology.online.len() as u64 })?;
         Ok(())
+    }
+
+    /// Whether a disk was lost since a retirement, and none is left that has seen it. Then nothing tells
+    /// the broker from one that is offline.
+    fn has_lost_retirement(&self, retired: Broker) -> bool {
+        let mut topology = Topology::new(self.setup);
+        let mut steps = self.journal.iter();
+        for (step, outcome) in steps.by_ref().take_while(|it| it.0 != Step::Decommission(retired)) {
+            topology.apply(step, &outcome.status);
+        }
+        let lost = steps.filter_map(|it| match it.0 {
+            Step::Restore(broker) | Step::Salvage { broker, .. } => Some(broker),
+            _ => None,
+        });
+        let lost: BTreeSet<Broker> = lost.collect();
+        !lost.is_empty() && (&topology.online & &self.topology.online).is_subset(&lost)
     }
 
     fn settle(&mut self, has_consumed: bool) -> Judged {
