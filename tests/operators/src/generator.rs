@@ -16,6 +16,8 @@ const STEPS_MAX: u64 = 26;
 const DAY_S: u64 = 86_400;
 const LARGE_BODY_BYTES: u32 = 16 << 10;
 const ACLS: u8 = 4;
+/// Multiples of this have orderly groups. A draw would change the histories of the seeds that tests name.
+const ORDERLY_SEEDS: u64 = 9;
 
 type Action = fn(&mut Generator);
 
@@ -47,6 +49,7 @@ struct Generator {
     topology: Topology,
     topics: Vec<Topic>,
     groups: Vec<Group>,
+    has_orderly: bool,
     /// The percentage of starts that use the last release.
     released_percent: u64,
     next_number: MessageNumber,
@@ -89,6 +92,7 @@ impl Generator {
             random,
             topology: Topology::new(&setup),
             topics,
+            has_orderly: seed.is_multiple_of(ORDERLY_SEEDS),
             released_percent: 0,
             next_number: 0,
             steps: Vec::new(),
@@ -116,6 +120,11 @@ impl Generator {
         if setup.access_control {
             self.push(Step::Create { object: Object::User, fields: Vec::new() });
             actions.extend([Generator::change_user as Action; 10]);
+        }
+        if self.has_orderly {
+            self.groups.push(Group::Pop);
+            actions.extend([Generator::change_group as Action; 5]);
+            actions.extend([Generator::consume as Action; 2]);
         }
         if setup.replica_set.is_some() {
             actions.extend([Generator::change_replica_set as Action; 3]);
@@ -183,7 +192,9 @@ impl Generator {
             Field::RetentionBytes => *self.random.pick(&[600_000, 700_000, 1_400_000]),
             Field::Flush => self.random.between(1, 2),
             Field::MaxAttempts | Field::Module => self.random.between(20, 99),
-            Field::Acl(_) | Field::AccessKey(_) => u64::from(self.random.percent(60)),
+            Field::Acl(_) | Field::AccessKey(_) | Field::Orderly => {
+                u64::from(self.random.percent(60))
+            }
             Field::SendRate | Field::ConsumeRate | Field::MaxConnections | Field::MaxTopics => {
                 self.random.between(5000, 9999)
             }
@@ -428,7 +439,11 @@ impl Generator {
         let group = *self.random.pick(&self.groups);
         let object = Object::Group(group);
         let topic = self.topic();
-        let fields = self.one_field(&[Field::MaxAttempts, Field::ConsumeRate]);
+        let fields = if self.has_orderly && !self.topology.is_mixed() && self.random.percent(70) {
+            vec![self.value(Field::Orderly)]
+        } else {
+            self.one_field(&[Field::MaxAttempts, Field::ConsumeRate])
+        };
         if !self.steps.iter().any(|step| step.objects().contains(&object)) {
             let consume = Step::Consume { group, topic, max: 3, reject: false };
             return self.push_one_of(&[Step::Create { object, fields }, consume]);

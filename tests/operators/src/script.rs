@@ -124,6 +124,7 @@ fn flags(fields: &[(Field, u64)]) -> String {
         Field::SendRate => format!(" --max-send-rate {value}"),
         Field::ConsumeRate => format!(" --max-consume-rate {value}"),
         Field::MaxAttempts => format!(" --max-attempts {value}"),
+        Field::Orderly => format!(" --orderly {}", if *value == 1 { "on" } else { "off" }),
         Field::MaxConnections => format!(" --max-connections {value}"),
         Field::MaxTopics => format!(" --max-topics {value}"),
         Field::Acl(number) => format!(" --deny publish --topic denied-{number}"),

@@ -66,6 +66,8 @@ pub enum Field {
     ConsumeRate,
     /// Of a group.
     MaxAttempts,
+    /// Of a group: 1 turns it on, 0 off.
+    Orderly,
     /// Of the user.
     MaxConnections,
     /// Of the user.

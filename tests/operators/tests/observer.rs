@@ -109,6 +109,7 @@ fn groups(wire: &mut Wire) -> Fallible<Definitions> {
         let settings = it.settings()?;
         let attempts = Some(settings.max_attempts()).filter(|it| *it != DEFAULT_ATTEMPTS);
         let fields = [
+            (Field::Orderly, settings.orderly().unwrap_or(false).into()),
             (Field::MaxAttempts, attempts.unwrap_or(0).into()),
             (Field::ConsumeRate, settings.max_consume_rate().unwrap_or(0).into()),
         ];

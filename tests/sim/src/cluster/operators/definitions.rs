@@ -125,6 +125,7 @@ impl World {
         let args = admin::GroupSettingsArgs {
             max_attempts: attempts.map_or(defaults.max_attempts, |it| it as u16),
             max_consume_rate: rate.map(|it| it as u32),
+            orderly: value_of(fields, Field::Orderly).map(|it| it == 1),
             named: Some(named.0),
             change: self.stamp(),
             ..defaults

@@ -121,6 +121,7 @@ impl World {
             let group = Group::ALL.into_iter().find(|group| group.to_string() == it.name())?;
             let attempts = Some(it.settings()?.max_attempts()).filter(|it| *it != default);
             let fields = vec![
+                (Field::Orderly, it.settings()?.orderly().unwrap_or(false).into()),
                 (Field::MaxAttempts, attempts.unwrap_or(0).into()),
                 (Field::ConsumeRate, it.settings()?.max_consume_rate().unwrap_or(0).into()),
             ];
