@@ -43,7 +43,8 @@ pub(super) async fn run(verb: &DlqVerb, global: &Global) -> Result<(), Failure> 
         ));
     }
     let client = connect(global).await?;
-    if let DlqVerb::Resend(_) | DlqVerb::Retry(_) | DlqVerb::Rm(_) = verb {
+    if let DlqVerb::Resend(_) = verb {
+        // A producer would send the letters of one cluster to all.
         client.admin().check_one_cluster().await?;
     }
     let done = match verb {

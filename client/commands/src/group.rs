@@ -684,10 +684,7 @@ async fn reset(args: &Reset, admin: &Admin, global: &Global) -> Result<(), Failu
     let moved = match (&args.topic, &queues) {
         (None, _) => admin.reset_group(&args.group, args.to.seek()).await?,
         (Some(topic), None) => admin.reset_offsets(&args.group, topic, args.to.seek()).await?,
-        (Some(_), Some(queues)) => {
-            admin.check_one_cluster().await?;
-            admin.reset_queues(&args.group, queues, args.to.seek()).await?
-        }
+        (Some(_), Some(queues)) => admin.reset_queues(&args.group, queues, args.to.seek()).await?,
     };
     if moved.is_empty() && args.topic.is_none() {
         note(

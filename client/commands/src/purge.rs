@@ -24,7 +24,6 @@ struct Purged<'a> {
 }
 
 pub(super) async fn run(topic: &str, admin: &Admin, global: &Global) -> Result<(), Failure> {
-    admin.check_one_cluster().await?;
     let mut queues = admin.topic_stats(topic).await?;
     let away = Away::with(topic, admin).await?;
     if !away.names().is_empty() {

@@ -185,7 +185,6 @@ impl ChosenTrash {
 
     /// Returns the number of messages.
     pub(super) async fn empty(self, admin: &Admin) -> Result<u64, Failure> {
-        admin.check_one_cluster().await?;
         let mut messages = 0;
         for entry in &self.0 {
             messages += admin.empty_trash(entry).await?;

@@ -14,10 +14,13 @@ use ringmq_schema::route::{
 };
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
 
 /// How often name servers that know no broker are asked again.
 const CLUSTER_STEP: Duration = Duration::from_millis(50);
+/// A command sends many requests. For this long, they rely on one list of the brokers.
+const ONE_CLUSTER_TTL: Duration = Duration::from_secs(1);
 
 impl Admin {
     /// Brokers that are connected to the name servers, sorted by name.
@@ -36,12 +39,15 @@ impl Admin {
     }
 
     /// Fails if several clusters share the name servers, and the client has not
-    /// [selected one](crate::ClientBuilder::cluster_name). Changes of topics, groups, users and functions
-    /// check this themselves. Call it before you change queues that you have found by a topic's name.
+    /// [selected one](crate::ClientBuilder::cluster_name). Changes of topics, queues, groups, users and
+    /// functions check this themselves.
     pub async fn check_one_cluster(&self) -> Result<()> {
+        let seen_at = *self.one_cluster_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if seen_at.is_some_and(|at| at.elapsed() < ONE_CLUSTER_TTL) {
+            return Ok(());
+        }
         let (online, offline) = self.query_cluster().await?;
-        let names = online.iter().chain(&offline).map(|broker| broker.cluster.as_str());
-        let names: BTreeSet<&str> = names.filter(|name| !name.is_empty()).collect();
+        let names = cluster_names(online.iter().chain(&offline));
         if names.len() <= 1 {
             return Ok(());
         }
@@ -73,6 +79,9 @@ impl Admin {
                 }
             }
             away.retain(|identity, _| !connected.contains_key(identity));
+            let is_one = cluster_names(connected.values().chain(away.values())).len() == 1;
+            *self.one_cluster_at.lock().unwrap_or_else(PoisonError::into_inner) =
+                is_one.then(Instant::now);
             Ok((connected.into_values().collect(), away.into_values().collect()))
         })
     }
@@ -92,12 +101,21 @@ impl Admin {
         operation: &'static str,
     ) -> BoxFuture<'_, Result<Vec<BrokerStatus>>> {
         Box::pin(async move {
+            Ok(self.await_cluster(operation).await?.0.into_iter().filter(is_master).collect())
+        })
+    }
+
+    /// [`Admin::query_cluster`], once a master is online.
+    pub(super) fn await_cluster(
+        &self,
+        operation: &'static str,
+    ) -> BoxFuture<'_, Result<(Vec<BrokerStatus>, Vec<BrokerStatus>)>> {
+        Box::pin(async move {
             let deadline = tokio::time::Instant::now() + self.limit();
             loop {
-                let (mut brokers, away) = self.query_cluster().await?;
-                brokers.retain(|broker| broker.broker_id == 0 && broker.shards > 0);
-                if !brokers.is_empty() {
-                    return Ok(brokers);
+                let (brokers, away) = self.query_cluster().await?;
+                if brokers.iter().any(is_master) {
+                    return Ok((brokers, away));
                 }
                 if tokio::time::Instant::now() >= deadline {
                     let masters = away.into_iter().filter(|broker| broker.broker_id == 0);
@@ -255,6 +273,38 @@ impl Admin {
         answer.await.map_err(|error| error.on(broker))?;
         Ok(())
     }
+}
+
+/// Whether a request changes something that was found by a name, which several clusters may have.
+pub(super) fn needs_one_cluster(opcode: Opcode) -> bool {
+    matches!(
+        opcode,
+        Opcode::CreateTopic
+            | Opcode::AlterTopic
+            | Opcode::GrowTopic
+            | Opcode::DeleteTopic
+            | Opcode::PurgeQueue
+            | Opcode::EmptyTrash
+            | Opcode::CreateGroup
+            | Opcode::AlterGroup
+            | Opcode::DeleteGroup
+            | Opcode::ResetOffsets
+            | Opcode::DeleteOffsets
+            | Opcode::DiscardLetters
+            | Opcode::ChangeAccess
+            | Opcode::ChangeFunction
+            | Opcode::BeginMoves
+            | Opcode::CancelMoves
+            | Opcode::FinalizeFormat
+    )
+}
+
+fn is_master(broker: &BrokerStatus) -> bool {
+    broker.broker_id == 0 && broker.shards > 0
+}
+
+fn cluster_names<'a>(brokers: impl Iterator<Item = &'a BrokerStatus>) -> BTreeSet<&'a str> {
+    brokers.map(|broker| broker.cluster.as_str()).filter(|name| !name.is_empty()).collect()
 }
 
 fn read_slave(slave: &wire::Slave<'_>) -> SlaveStatus {

@@ -1,13 +1,13 @@
 //! Filter functions: WebAssembly modules that SQL92 filters call.
 
 use super::Admin;
-use super::together::{Change, is_silence, new_change};
+use super::together::{Change, is_silence, new_change, time_of_change};
 use super::types::BrokerStatus;
 use crate::boxed::BoxFuture;
 use crate::connection::{Answer, Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
 use crate::filter::Filter;
-use crate::types::{Queue, time_of};
+use crate::types::Queue;
 use futures_util::future::try_join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use ringmq_schema::frame::FEATURE_FUNCTIONS;
@@ -273,7 +273,7 @@ fn sum(
         sha256: newest.sha256().iter().map(|byte| format!("{byte:02x}")).collect(),
         bytes: newest.bytes().into(),
         deployed_by: newest.deployed_by().filter(|user| !user.is_empty()).map(str::to_owned),
-        deployed_at: time_of((newest.changed() >> 16) as i64),
+        deployed_at: time_of_change(newest.changed()),
         calls: 0,
         matches: 0,
         faults: 0,

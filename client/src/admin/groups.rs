@@ -316,7 +316,6 @@ impl Admin {
         topic: &str,
         to: ResetTo,
     ) -> Result<Vec<(Queue, u64)>> {
-        self.check_one_cluster().await?;
         self.reset_where(group, topic, to, |_, _| true).await
     }
 
@@ -370,6 +369,18 @@ impl Admin {
         }
     }
 
+    /// Returns the group's ID.
+    async fn create_group_on(&self, broker: &str, group: &str) -> Result<u32> {
+        let operation = "create group";
+        let response = self.ask(broker, Request::new(Opcode::CreateGroup, operation), |fbb| {
+            let name = Some(fbb.create_string(group));
+            wire::CreateGroup::create(fbb, &wire::CreateGroupArgs { name, settings: None })
+        });
+        let response = response.await.map_err(|error| error.on(group))?;
+        let id = response.read::<wire::GroupAnswer<'_>>(operation)?.group().map(|it| it.id());
+        id.ok_or_else(|| Error::protocol(operation, "the response names no group"))
+    }
+
     /// Resets the chosen queues that are not in `reset`, and adds them. One that is switching brokers fails this.
     async fn reset_rest(
         &self,
@@ -396,7 +407,7 @@ impl Admin {
                 let topic_id = master.topic_id;
                 let group_id = match on {
                     Some(on) => on.group_id,
-                    None => asker.group_id_patiently(&master.broker, group).await?,
+                    None => self.create_group_on(&master.broker, group).await?,
                 };
                 let offsets: Vec<(u32, u64)> = match to.known() {
                     Ok(offset) => {

@@ -77,6 +77,8 @@ impl Admin {
     /// ```
     pub async fn retry_dead_letter(&self, letter: &Record) -> Result<bool> {
         let retried = async {
+            // The letter goes over a producer's connection, and so not through `ask`.
+            self.check_one_cluster().await?;
             let mut outcome = self.retry_letter(letter, 0, false).await?;
             if outcome == wire::Retried::NeedsOriginal {
                 outcome =

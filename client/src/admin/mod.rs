@@ -62,19 +62,21 @@ use crate::error::Result;
 use crate::route::Routes;
 use crate::rpc::Asker;
 use ringmq_schema::flatbuffers::WIPOffset;
-use std::sync::Arc;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 /// Administers a cluster.
 #[derive(Clone)]
 pub struct Admin {
     client: Client,
+    /// When the name servers last listed only one cluster.
+    one_cluster_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Client {
     /// Returns a handle for administration: topics, groups, offsets, messages and brokers.
     pub fn admin(&self) -> Admin {
-        Admin { client: self.clone() }
+        Admin { client: self.clone(), one_cluster_at: Arc::default() }
     }
 }
 
@@ -97,13 +99,16 @@ impl Admin {
     }
 
     /// Sends a request to a broker. Repeats it within the limit while the broker refuses it for a
-    /// temporary reason.
+    /// temporary reason. No change is sent unless the cluster is unambiguous.
     async fn ask<T>(
         &self,
         broker: &str,
         request: Request,
         build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Answer> {
+        if cluster::needs_one_cluster(request.opcode) {
+            self.check_one_cluster().await.map_err(|error| error.during(request.operation))?;
+        }
         self.asker().ask(&broker.into(), request, build).await
     }
 }

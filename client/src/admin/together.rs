@@ -5,6 +5,7 @@ use super::Admin;
 use super::topics::at;
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
+use crate::types::time_of;
 use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::WIPOffset;
 use ringmq_schema::opcode::Opcode;
@@ -28,6 +29,11 @@ pub(super) fn new_change() -> u64 {
     (ms as u64) << 16 | (uuid::Uuid::new_v4().as_u128() as u64 & 0xffff)
 }
 
+/// When a change was made.
+pub(super) fn time_of_change(change: u64) -> SystemTime {
+    time_of((change >> 16) as i64)
+}
+
 impl Admin {
     /// Sends the request to these brokers. Returns those that did it.
     pub(super) async fn ask_all<'a, T>(
@@ -37,7 +43,6 @@ impl Admin {
         build: impl Fn(&mut Tables) -> WIPOffset<T> + Sync,
     ) -> Result<Vec<&'a str>> {
         let Change { opcode, operation, name, spreads } = change;
-        self.check_one_cluster().await.map_err(|error| error.during(operation).on(name))?;
         let asking =
             brokers.iter().map(|broker| self.ask(broker, Request::new(opcode, operation), &build));
         let answers = futures_util::future::join_all(asking).await;

@@ -15,20 +15,17 @@ impl Admin {
     /// cannot open. All brokers must be online and upgraded. It can be repeated.
     pub async fn finalize_upgrade(&self) -> Result<()> {
         let operation = "finalize upgrade";
-        self.masters(operation).await?;
-        self.check_one_cluster().await?;
-        let (online, offline) = self.query_cluster().await?;
+        let (online, offline) = self.await_cluster(operation).await?;
         if let Some(replica) = offline.first() {
             let text = "a replica is offline: start it, or forget it. Nothing was changed";
             return Err(Error::new(ErrorKind::Unreachable, operation, text).on(&*replica.broker));
         }
         self.check_feature(operation, FEATURE_METADATA).await?;
-        let mut unfinalized = Vec::new();
         for replica in &online {
-            let is_finalized = self.broker_report(replica).await?.is_finalized == Some(true);
-            unfinalized.extend((!is_finalized).then_some(replica));
+            // One that is listed may not respond.
+            self.broker_report(replica).await?;
         }
-        for replica in unfinalized {
+        for replica in &online {
             let request = Request::new(Opcode::FinalizeFormat, operation);
             let response = self.ask(&replica.broker, request, |fbb| {
                 FinalizeFormat::create(fbb, &FinalizeFormatArgs {})

@@ -2,7 +2,7 @@
 
 use super::Admin;
 use super::settings::{EXCHANGE_PER_BROKER, POLL};
-use super::together::{Change, new_change};
+use super::together::{Change, new_change, time_of_change};
 use crate::access::{AccessKey, Rule, Signer, User, UserSpec};
 use crate::connection::{Request, Tables};
 use crate::error::{Error, ErrorKind, Result};
@@ -289,8 +289,7 @@ impl Admin {
                 let user = user.map_err(|error| Error::protocol(operation, error))?;
                 users.push((user.name.clone(), definition.changed(), Some(user)));
             } else if let Some(name) = definition.deleted_topic() {
-                let since_1970 = Duration::from_millis(definition.changed() >> 16);
-                deleted_topics.push((name.to_owned(), SystemTime::UNIX_EPOCH + since_1970));
+                deleted_topics.push((name.to_owned(), time_of_change(definition.changed())));
             }
         }
         Ok(ChangedUsers { users, deleted_topics, version: page.version(), has_more: page.more() })

@@ -214,6 +214,12 @@ fn commands_change_only_the_selected_cluster() {
     let sent = site.run(async |client| {
         let producer = client.producer("p").build().await.unwrap();
         send_all(&producer, [Message::new("orders", "kept").group("g")]).await;
+        let admin = client.admin();
+        let queues = admin.route("orders").await.unwrap().queues();
+        let reset = admin.reset_queues("billing", &queues, ringmq::ResetTo::Offset(1)).await;
+        for error in [reset.unwrap_err(), admin.purge(&queues[0], 1).await.unwrap_err()] {
+            assert!(error.to_string().contains("--cluster-name"), "{error}");
+        }
         bounds(&client, "orders").await
     });
     for line in [

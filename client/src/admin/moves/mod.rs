@@ -99,6 +99,7 @@ impl Admin {
                     plan.obstacles.iter().map(|it| it.reason.as_str()).collect();
                 return Err(Error::invalid(BEGIN, reasons.join("; ")));
             }
+            // A drain names its broker, so it would succeed although no move can follow.
             self.check_one_cluster().await?;
             // Before the drain, which would send message groups to other queues.
             for topic in &plan.fixes {
@@ -185,7 +186,6 @@ impl Admin {
     /// Cancels the moves whose queues are still on their old brokers, of one topic or of all. Copies are
     /// discarded. Returns the moves that go on.
     pub async fn cancel_moves(&self, topic: Option<&str>) -> Result<Vec<QueueMove>> {
-        self.check_one_cluster().await?;
         let is_meant = |it: &QueueMove| topic.is_none_or(|name| *name == *it.queue.topic);
         let moves = self.moves().await?.into_iter().filter(is_meant);
         for (broker, topic) in moves.map(|it| (it.from, it.queue.topic)).collect::<BTreeSet<_>>() {
