@@ -87,7 +87,10 @@ impl Broker {
         let dial = Dial::new(Tls::load(config.tls_files())?).with(config.credentials()?);
         let metrics_token = MetricsToken::read(config.metrics_token_file.as_deref())?;
         config.role = set::role((&config, &dial), page.as_ref(), &own)?;
-        let term = RoleState::new(set_role, config.role, page.as_ref());
+        let mut term = RoleState::new(set_role, config.role, page.as_ref());
+        // A controller that knows only slaves adopts this log.
+        term.claims |=
+            set_role != Role::Slave && page.is_none() && DataDir::exists(&config.data_dir);
         Broker::start_term(config, &live, term, dial, metrics_token)
     }
 

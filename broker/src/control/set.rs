@@ -61,11 +61,12 @@ pub(crate) fn role(
         if config.role == Role::Slave && config.broker_id == 0 {
             bail!("a slave needs its own ID in replica set {}: use --broker-id 1", config.broker);
         }
-        let is_new = !DataDir::exists(&config.data_dir);
-        return if is_new && config.role != Role::Slave {
-            run(role_of_new(config, dial, advertised))?
-        } else {
-            Ok(config.role)
+        return match config.role {
+            Role::Slave => Ok(Role::Slave),
+            _ if DataDir::exists(&config.data_dir) => {
+                run(role_of_unreplicated(config, dial, advertised))?
+            }
+            _ => run(role_of_new(config, dial, advertised))?,
         };
     };
     // The controller says when it leads.
@@ -83,10 +84,35 @@ pub(crate) fn role(
     Ok(leading(config.role, Some(page)))
 }
 
+/// Returns the role of a broker that has a log and no replica page. It has never had a slave, or it was
+/// restored from a backup. Then it must acknowledge nothing that the master of its set would truncate.
+async fn role_of_unreplicated(
+    config: &BrokerConfig,
+    dial: &Dial,
+    advertised: &str,
+) -> anyhow::Result<Role> {
+    let set = find_surely(config, dial, "may be a restored backup", Duration::ZERO).await?;
+    let follows = match set.master.filter(|master| master != advertised) {
+        Some(master) if !set.is_governed => {
+            ids(config, dial, &master).await.is_ok_and(|(_, is_set)| is_set)
+        }
+        _ => set.is_governed,
+    };
+    if follows {
+        tracing::warn!(
+            "replica set {} has a controller or another master, and this log may be a restored backup: \
+             the broker starts as a slave",
+            config.broker
+        );
+    }
+    Ok(if follows { Role::Slave } else { config.role })
+}
+
 /// Returns the role of a broker with an empty directory. If its set has messages, it copies them: its
 /// disk was replaced.
 async fn role_of_new(config: &BrokerConfig, dial: &Dial, advertised: &str) -> anyhow::Result<Role> {
-    let Set { master, has_slaves, is_governed, .. } = find_surely(config, dial).await?;
+    let Set { master, has_slaves, is_governed, .. } =
+        find_surely(config, dial, "is empty", REGISTERED).await?;
     let master = master.filter(|master| master != advertised);
     if let Some(master) = &master {
         // Without copies of its log, another broker has this name by mistake. It keeps the name.
@@ -114,8 +140,13 @@ async fn role_of_new(config: &BrokerConfig, dial: &Dial, advertised: &str) -> an
 
 /// Asks the name servers, for a `sync_master` until one of them knows. With a replaced disk it must not
 /// begin a second log only because it started first, or because restarted name servers have not heard of
-/// its slaves yet.
-async fn find_surely(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Set> {
+/// its slaves yet. They get `grace` for that. `state` describes the data directory.
+async fn find_surely(
+    config: &BrokerConfig,
+    dial: &Dial,
+    state: &str,
+    grace: Duration,
+) -> anyhow::Result<Set> {
     let begun = Instant::now();
     let has_servers = !config.name_servers().is_empty() || config.endpoint()?.is_some();
     let (mut reported, mut sure_since) = (false, None);
@@ -123,12 +154,12 @@ async fn find_surely(config: &BrokerConfig, dial: &Dial) -> anyhow::Result<Set> 
         let set = find(config, dial).await;
         sure_since = set.is_sure.then(|| sure_since.unwrap_or_else(Instant::now));
         let exists = set.is_governed || set.is_sure && (set.master.is_some() || set.has_slaves);
-        let is_new = sure_since.is_some_and(|since| since.elapsed() >= REGISTERED);
+        let is_new = sure_since.is_some_and(|since| since.elapsed() >= grace);
         if exists || is_new || config.role != Role::SyncMaster || !has_servers {
             return Ok(set);
         }
         let why = format!(
-            "the data directory is empty, and no name server can tell whether replica set {} exists",
+            "the data directory {state}, and no name server can tell whether replica set {} exists",
             config.broker
         );
         if begun.elapsed() > PATIENCE && !set.is_sure {

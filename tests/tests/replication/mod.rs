@@ -5,6 +5,7 @@ mod chaos;
 mod corruption;
 mod promoted;
 pub(crate) mod replicas;
+mod restored;
 mod settings;
 mod slave_readers;
 mod truncated;
