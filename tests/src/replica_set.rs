@@ -267,6 +267,8 @@ impl ReplicaSet {
                     "--busy-poll-us=0".to_owned(),
                     "--ready-memory-bytes=0".to_owned(),
                 ];
+                let is_role = |flag: &String| flag.starts_with("--role=");
+                options.more.retain(|flag| !is_role(flag) || !slot.flags.iter().any(is_role));
                 options.more.extend_from_slice(&slot.flags);
                 ("ringmq-broker", options.args())
             }

@@ -139,7 +139,9 @@ impl Links {
             self.shared.carry_out(wish, candidate.me().is_confirmed);
         }
         asks.update(&self.config, (&candidate, &views), session, out);
-        !(self.shared.is_governed() && asks.is_open()) && self.shared.next().is_none()
+        // A rejection ends the connection, so a restored master would never hear that it is to follow.
+        let may_be_replaced = self.shared.is_governed() || self.shared.has_rival();
+        !(may_be_replaced && asks.is_open()) && self.shared.next().is_none()
     }
 
     /// Takes the changes from the executors.

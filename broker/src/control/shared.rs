@@ -151,10 +151,14 @@ impl Shared {
         self.rival.store(is_there, Ordering::Relaxed);
     }
 
+    pub(super) fn has_rival(&self) -> bool {
+        self.rival.load(Ordering::Relaxed)
+    }
+
     /// Whether another broker leads this broker's set by now. Outside of a set, two brokers have the
     /// same name by mistake.
     pub(crate) fn is_replaced(&self) -> bool {
-        self.rival.load(Ordering::Relaxed)
+        self.has_rival()
             && !self.is_governed()
             && self.shards.iter().any(|shard| lock(&shard.published).figures.is_in_set)
     }

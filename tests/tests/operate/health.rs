@@ -7,6 +7,7 @@ use ringmq::{ConsumeFrom, Filter, GroupSettings, GroupSpec, Message, ResetTo, To
 use ringmq_schema::admin::{QueryBrokerAnswer, QueryBrokerAnswerArgs, Setting, SettingArgs};
 use ringmq_schema::build::FrameBuilder;
 use ringmq_schema::connection::{HelloAnswer, HelloAnswerArgs};
+use ringmq_schema::controller::{RegisterReplica, RegisterReplicaArgs, ShardLog};
 use ringmq_schema::frame;
 use ringmq_schema::opcode::Opcode;
 use ringmq_tests::damage;
@@ -15,11 +16,14 @@ use ringmq_tests::replica_set::{ReplicaSet, SET, Server};
 use ringmq_tests::server::{BrokerOptions, PATIENCE, Process, binary};
 use ringmq_tests::site::Site;
 use ringmq_tests::wait::{eventually, eventually_ok, until};
+use ringmq_tests::wire::Wire;
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
+use std::sync::mpsc::RecvTimeoutError;
+use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// The tools of an operator, for the cluster at these name servers.
@@ -270,25 +274,38 @@ fn a_master_that_is_restored_from_an_old_copy_needs_attention() {
 }
 
 #[test]
-fn a_restored_master_that_the_name_servers_reject_needs_attention() {
+fn a_replica_that_only_the_controller_hears_needs_attention() {
     let folder = tempfile::tempdir().unwrap();
     let mut set = ReplicaSet::new(folder.path());
     set.start_all();
     let (operator, first) = (Operator(set.namesrv()), Server::Replica(0));
-    let (own, backup) = (set.directory(first), folder.path().join("backup"));
-    operator.until("topic create orders", 0, "orders");
-    operator.until(&format!("log copy {} {}", own.display(), backup.display()), 0, "");
     set.kill(&[first]);
     set.wait("another one is elected", |set| match set.master()? {
         0 => Err("not yet".to_owned()),
         _ => Ok(()),
     });
-    operator.until("topic produce orders --count 20", 0, "");
-    damage::copy(&backup, &own);
-    set.start(first);
-    set.wait("it is rejected", |set| {
-        let log = set.process(first).log();
-        if log.contains("already runs at") { Ok(()) } else { Err(log) }
+    let servers = Server::NAMES.map(|server| set.address(server));
+    let address = set.address(first).to_string();
+    let (_running, ended) = std::sync::mpsc::channel::<()>();
+    // As a replica does that waits with an empty disk.
+    std::thread::spawn(move || {
+        let mut wires = servers.map(|server| Wire::connect(server, frame::ANY_SHARD).unwrap());
+        while ended.recv_timeout(Duration::from_millis(100)) == Err(RecvTimeoutError::Timeout) {
+            for wire in &mut wires {
+                let _ = wire.call(Opcode::RegisterReplica, 0, &[], |fbb| {
+                    let args = RegisterReplicaArgs {
+                        set: Some(fbb.create_string(SET)),
+                        id: 1,
+                        run: 1,
+                        address: Some(fbb.create_string(&address)),
+                        cluster: Some(fbb.create_string("default")),
+                        shards: Some(fbb.create_vector(&[ShardLog::new(0, 0)])),
+                        ..Default::default()
+                    };
+                    RegisterReplica::create(fbb, &args)
+                });
+            }
+        }
     });
     let text = format!("{SET} (slave 0): it is not registered with the name servers");
     operator.until("doctor", 1, &text);

@@ -1,4 +1,5 @@
 //! Replicas that start from a backup, which has no replica page, in a replica set with the controller.
+//! All but the first test need `TEST_ROUNDS=all`.
 #![cfg(target_os = "linux")]
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -45,8 +46,33 @@ fn a_restored_master_serves_nobody_before_the_controller_has_decided() {
 }
 
 #[test]
+fn a_restored_async_master_that_started_without_name_servers_steps_down() {
+    if rounds("RINGMQ_RESTORE_CASES", 0, 2) == 0 {
+        return;
+    }
+    let folder = folder();
+    let mut set = restored_set(folder.path());
+    set.add_flags(Replica(0), &["--role=async_master"]);
+    set.start(Replica(0));
+    set.wait("it runs", |set| {
+        Wire::connect(set.address(Replica(0)), 0).map_err(|error| error.to_string())
+    });
+    set.process(Replica(0)).freeze();
+    Server::NAMES.into_iter().chain([Replica(1), Replica(2)]).for_each(|server| set.start(server));
+    set.wait("a slave is elected", |set| {
+        let ran =
+            ringmq(&set.namesrv(), &format!("cluster failover {SET} --to 1 --accept-loss --yes"));
+        if set.master()? == 1 { Ok(()) } else { Err(ran.err) }
+    });
+    assert_stored(&mut set, 400);
+    set.start(Replica(0));
+    assert_ne!(set.wait_until_healed(), 0);
+    assert_stored(&mut set, 400);
+}
+
+#[test]
 fn a_replica_set_that_has_lost_all_disks_continues_from_one_backup() {
-    let cases = rounds("RINGMQ_RESTORE_CASES", 1, 2) as usize;
+    let cases = rounds("RINGMQ_RESTORE_CASES", 0, 2) as usize;
     for has_lost_controller in [false, true].into_iter().take(cases) {
         let folder = folder();
         let mut set = restored_set(folder.path());
