@@ -1,4 +1,4 @@
-//! Lets unmodified clients of RocketMQ, MQTT and JMS use a RingMQ cluster.
+//! Lets unmodified clients of RocketMQ, MQTT and JMS use a RingMQ cluster, and serves its HTTP API.
 //!
 //! The Rust API of this crate is internal to RingMQ and may change in any release.
 //!
@@ -9,7 +9,7 @@
 //! | in `gateway/` | |
 //! |---|---|
 //! | `src/server.rs` | listeners and background tasks; it alone knows all protocols |
-//! | `rocketmq/`, `mqtt/`, `amqp/` | one crate for each protocol, with its own state. None imports another |
+//! | `rocketmq/`, `mqtt/`, `amqp/`, `http/` | one crate for each protocol, with its own state. None imports another |
 //! | `base/` | what they build on: settings, the client of the cluster, users, sockets, TLS, metrics |
 //! | `mirror/` | reads a RocketMQ cluster for `ringmq mirror`; no gateway links it |
 

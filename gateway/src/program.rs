@@ -49,6 +49,7 @@ impl Server for Running {
             ("mqtts", self.mqtt_tls_address()),
             ("amqps", self.amqp_tls_address()),
             ("http", self.http_address()),
+            ("http_api", self.http_api_address()),
         ];
         for (name, address) in addresses {
             ready += &address.map_or_else(String::new, |at| format!(" {name}={at}"));

@@ -6,6 +6,7 @@ use anyhow::Context;
 use futures_util::future::BoxFuture;
 use ringmq_gateway_amqp::{self as amqp, Amqp};
 use ringmq_gateway_base::{Base, Config, metrics, readiness, socket};
+use ringmq_gateway_http::HttpApi;
 use ringmq_gateway_mqtt::{self as mqtt, Mqtt};
 use ringmq_gateway_rocketmq::{self as rocketmq, Listening, RocketMq};
 use ringmq_service::settings::Config as _;
@@ -22,7 +23,7 @@ const LOOK: Duration = Duration::from_secs(5);
 const CLOSE_LIMIT: Duration = Duration::from_secs(5);
 /// How long clients wait for transactions of gateways that died.
 const FINISH_LIMIT: Duration = Duration::from_secs(5);
-/// How long clients with MQTT and AMQP may take to hear that the gateway stops, and sessions to be handed over.
+/// How long MQTT, AMQP and HTTP clients may take to hear that the gateway stops, and sessions to be handed over.
 const FAREWELL_LIMIT: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
@@ -33,6 +34,7 @@ enum Port {
     /// Remoting clients that ask this broker, or what name servers know.
     Remoting(Option<Arc<str>>),
     Grpc,
+    HttpApi,
     Mqtt {
         needs_tls: bool,
     },
@@ -48,6 +50,7 @@ struct Protocols {
     rocketmq: Arc<RocketMq>,
     mqtt: Arc<Mqtt>,
     amqp: Arc<Amqp>,
+    http_api: HttpApi,
 }
 
 /// A gateway that runs. It stops when this is dropped.
@@ -56,6 +59,7 @@ pub struct Running {
     grpc_address: Option<SocketAddr>,
     mqtt_address: Option<SocketAddr>,
     amqp_address: Option<SocketAddr>,
+    http_api_address: Option<SocketAddr>,
     tls_addresses: [Option<SocketAddr>; 2],
     http_address: Option<SocketAddr>,
     protocols: Protocols,
@@ -94,6 +98,11 @@ impl Running {
         self.tls_addresses[1]
     }
 
+    /// The address of the HTTP API; `None` if its port is switched off, or taken.
+    pub fn http_api_address(&self) -> Option<SocketAddr> {
+        self.http_api_address
+    }
+
     /// The address of metrics and health checks; `None` if they are switched off.
     pub fn http_address(&self) -> Option<SocketAddr> {
         self.http_address
@@ -102,9 +111,13 @@ impl Running {
     /// Closes all connections. Messages that clients sent before are stored.
     pub fn stop(mut self) -> BoxFuture<'static, ringmq::Result<()>> {
         Box::pin(async move {
-            let Protocols { base, mqtt, amqp, .. } = &self.protocols;
+            let Protocols { base, mqtt, amqp, http_api, .. } = &self.protocols;
             base.stopping.send_replace(true);
-            tokio::join!(mqtt::close(mqtt, FAREWELL_LIMIT), amqp::close(amqp, FAREWELL_LIMIT));
+            tokio::join!(
+                mqtt::close(mqtt, FAREWELL_LIMIT),
+                amqp::close(amqp, FAREWELL_LIMIT),
+                http_api.close(FAREWELL_LIMIT)
+            );
             self.tasks.shutdown().await;
             base.close(CLOSE_LIMIT).await
         })
@@ -140,6 +153,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         let protocols = Protocols {
             mqtt: Arc::new(Mqtt::new(Arc::clone(&base))?),
             amqp: Arc::new(Amqp::new(Arc::clone(&base))),
+            http_api: HttpApi::new(Arc::clone(&base)),
             rocketmq: rocketmq::open(Arc::clone(&base), open).await?,
             base: Arc::clone(&base),
         };
@@ -152,11 +166,12 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
         }
         let has_certificate = !base.config.tls_certificate.is_empty();
         let with_tls = |plain: Option<u16>, port| plain.filter(|_| has_certificate).and(port);
-        let mut addresses = [None; 5];
+        let mut addresses = [None; 6];
         let ports = [
             ("grpc_port", grpc_port, Port::Grpc),
             ("mqtt_port", mqtt_port, Port::Mqtt { needs_tls: false }),
             ("amqp_port", amqp_port, Port::Amqp { needs_tls: false }),
+            ("http_api_port", base.config.http_api_port, Port::HttpApi),
             ("mqtt_tls_port", with_tls(mqtt_port, mqtt_tls_port), Port::Mqtt { needs_tls: true }),
             ("amqp_tls_port", with_tls(amqp_port, amqp_tls_port), Port::Amqp { needs_tls: true }),
         ];
@@ -174,7 +189,8 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
                 }
             }
         }
-        let [grpc_address, mqtt_address, amqp_address, tls_addresses @ ..] = addresses;
+        let [grpc_address, mqtt_address, amqp_address, http_api_address, tls_addresses @ ..] =
+            addresses;
         let mut tasks = JoinSet::new();
         tasks.spawn(accept_all(protocols.clone(), listeners, of_brokers));
         tasks.spawn(look_after(protocols.clone()));
@@ -211,6 +227,7 @@ pub fn start(config: Config) -> BoxFuture<'static, anyhow::Result<Running>> {
             grpc_address,
             mqtt_address,
             amqp_address,
+            http_api_address,
             tls_addresses,
             http_address,
             protocols,
@@ -271,16 +288,18 @@ async fn accept(protocols: Protocols, listener: TcpListener, port: Port, room: A
 
 async fn serve(protocols: Protocols, stream: TcpStream, port: Port, _place: OwnedSemaphorePermit) {
     let peer = stream.peer_addr().ok().map(tracing::field::display);
-    let Protocols { base, rocketmq, mqtt, amqp } = protocols;
+    let Protocols { base, rocketmq, mqtt, amqp, http_api } = protocols;
     let _counted = base.figures.count(match port {
         Port::Remoting(_) => |figures| &figures.remoting,
         Port::Grpc => |figures| &figures.grpc,
+        Port::HttpApi => |figures| &figures.http,
         Port::Mqtt { .. } => |figures| &figures.mqtt,
         Port::Amqp { .. } => |figures| &figures.amqp,
     });
     let served = match port {
         Port::Remoting(broker) => rocketmq::serve_remoting(rocketmq, stream, broker),
         Port::Grpc => rocketmq::serve_grpc(rocketmq, stream),
+        Port::HttpApi => http_api.serve(stream),
         Port::Mqtt { needs_tls } => mqtt::serve(mqtt, stream, needs_tls),
         Port::Amqp { needs_tls } => amqp::serve(amqp, stream, needs_tls),
     };

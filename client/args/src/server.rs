@@ -54,6 +54,10 @@ pub struct Dev {
     /// --broker-port 0]
     #[arg(long)]
     pub amqp_port: Option<u16>,
+    /// Port of the HTTP API, which sends and receives messages; 0 disables it [default: 8083, or a
+    /// free one with another --broker-port]
+    #[arg(long)]
+    pub http_api_port: Option<u16>,
     /// Port of the dashboard [default: 8082, or a free one with --broker-port 0]
     #[arg(long)]
     pub dashboard_port: Option<u16>,

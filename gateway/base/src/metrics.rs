@@ -28,6 +28,7 @@ pub struct Figures {
     pub grpc: AtomicU64,
     pub mqtt: AtomicU64,
     pub amqp: AtomicU64,
+    pub http: AtomicU64,
     /// Messages of MQTT clients that were stored.
     pub mqtt_in: AtomicU64,
     /// And those that were not.
@@ -94,11 +95,17 @@ impl fmt::Debug for Metric {
 pub const METRICS: &[Metric] = &[
     Metric {
         name: "ringmq_gateway_connections",
-        help: "Open client connections; the protocol label is remoting, grpc, mqtt or amqp.",
+        help: "Open client connections; the protocol label is remoting, grpc, mqtt, amqp or http.",
         is_counter: false,
         values: |figures| {
-            let Figures { remoting, grpc, mqtt, amqp, .. } = figures;
-            let all = [("remoting", remoting), ("grpc", grpc), ("mqtt", mqtt), ("amqp", amqp)];
+            let Figures { remoting, grpc, mqtt, amqp, http, .. } = figures;
+            let all = [
+                ("remoting", remoting),
+                ("grpc", grpc),
+                ("mqtt", mqtt),
+                ("amqp", amqp),
+                ("http", http),
+            ];
             all.map(|(protocol, count)| (vec![("protocol", protocol)], count.load(Relaxed)))
                 .to_vec()
         },

@@ -1,4 +1,4 @@
-//! Who a client with MQTT or AMQP is. With access control, it sends the name and password of a user of the
+//! Who an MQTT, AMQP or HTTP client is. With access control, it sends the name and password of a user of the
 //! cluster, or has a certificate. Everything else that the client does then has the rights of that user.
 //!
 //! Invariants:

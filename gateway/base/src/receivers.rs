@@ -41,8 +41,8 @@ pub enum NoReceiver {
     Cluster(#[from] Error),
 }
 
-/// Agent, group, topic, filter, and for how long messages are hidden.
-type Key = (Arc<str>, String, String, String, Duration);
+/// Agent, group, topic, filter and whether it is one of tags, and for how long messages are hidden.
+type Key = (Arc<str>, String, String, (String, bool), Duration);
 
 /// A consumer that clients share.
 #[derive(Clone)]
@@ -120,18 +120,31 @@ impl Receivers {
         let Subscription { group, topic, filter, invisible, .. } = subscription;
         filter.check()?;
         let who = Arc::clone(&agent.name);
-        let key = (who, group.clone(), topic.clone(), filter.expression(), *invisible);
+        let expression = filter.expression();
+        let is_tags = *filter == Filter::tags(&expression);
+        let key = (who, group.clone(), topic.clone(), (expression, is_tags), *invisible);
         let cell = {
             let (mut all, max) = (self.lock(), base.config.receivers_max);
             if all.len() >= max && !all.contains_key(&key) {
                 return Err(NoReceiver::Full(max));
             }
             let new = || Receiver { consumer: Arc::default(), used: Instant::now() };
-            let receiver = all.entry(key).or_insert_with(new);
+            let receiver = all.entry(key.clone()).or_insert_with(new);
             receiver.used = Instant::now();
             Arc::clone(&receiver.consumer)
         };
-        Ok(cell.get_or_try_init(|| build(base, agent, subscription)).await?.clone())
+        let built = cell.get_or_try_init(|| build(base, agent, subscription)).await.cloned();
+        if built.is_err() {
+            // Otherwise requests for unknown or denied topics would use up `receivers_max`.
+            drop(cell);
+            let mut all = self.lock();
+            let is_unused =
+                |it: &Receiver| Arc::strong_count(&it.consumer) == 1 && !it.consumer.initialized();
+            if all.get(&key).is_some_and(is_unused) {
+                all.remove(&key);
+            }
+        }
+        Ok(built?)
     }
 
     /// Closes consumers from which nobody has received for this long.

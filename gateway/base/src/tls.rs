@@ -21,6 +21,7 @@ const FIRST: u8 = 22;
 /// What a port offers with ALPN.
 pub type Protocols = &'static [&'static str];
 pub const ANY: Protocols = &["h2", "mqtt"];
+pub const HTTP: Protocols = &["http/1.1", "http/1.0"];
 /// Browsers cannot upgrade a connection of HTTP/2.
 pub const MQTT: Protocols = &["mqtt", "http/1.1"];
 

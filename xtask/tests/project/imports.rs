@@ -105,7 +105,7 @@ fn no_import_leads_in_a_circle_from_folder_to_folder() {
 #[test]
 fn the_protocols_of_the_gateway_know_only_their_base() {
     let gateway = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway");
-    for protocol in ["rocketmq", "mqtt", "amqp"] {
+    for protocol in ["rocketmq", "mqtt", "amqp", "http"] {
         let manifest = std::fs::read_to_string(gateway.join(protocol).join("Cargo.toml")).unwrap();
         let used: Vec<_> =
             manifest.lines().filter(|line| line.starts_with("ringmq-gateway")).collect();

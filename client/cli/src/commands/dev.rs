@@ -23,6 +23,10 @@ const GRPC_PORT: u16 = 8081;
 const MQTT_PORT: u16 = 1883;
 /// Port for clients with AMQP by default.
 const AMQP_PORT: u16 = 5672;
+/// Port of the HTTP API by default.
+const HTTP_API_PORT: u16 = 8083;
+/// Port of the broker by default.
+const BROKER_PORT: u16 = 10911;
 /// Port of the dashboard by default.
 const DASHBOARD_PORT: u16 = 8082;
 /// Port at which commands look for a name server by default.
@@ -105,11 +109,16 @@ pub(super) async fn start_gateway(
         mqtt_port: chosen(args.mqtt_port, MQTT_PORT),
         mqtt_topics: args.mqtt_topics.clone(),
         amqp_port: chosen(args.amqp_port, AMQP_PORT),
+        // Scripts for earlier releases give a second cluster its own ports, but do not know this one.
+        http_api_port: chosen(
+            args.http_api_port,
+            if args.broker_port == BROKER_PORT { HTTP_API_PORT } else { 0 },
+        ),
         advertise: args.advertise.as_deref().and_then(|host| host.parse().ok()),
         insecure: args.insecure,
         ..ringmq_gateway::Config::default()
     };
-    let ringmq_gateway::Config { grpc_port, mqtt_port, amqp_port, .. } = config;
+    let ringmq_gateway::Config { grpc_port, mqtt_port, amqp_port, http_api_port, .. } = config;
     match ringmq_gateway::start(config).await {
         Ok(gateway) => {
             let taken = |clients, port, flag| {
@@ -127,11 +136,14 @@ pub(super) async fn start_gateway(
             if let Some(port) = amqp_port.filter(|_| gateway.amqp_address().is_none()) {
                 taken("JMS", port, "--amqp-port");
             }
+            if let Some(port) = http_api_port.filter(|_| gateway.http_api_address().is_none()) {
+                taken("HTTP", port, "--http-api-port");
+            }
             Some(gateway)
         }
         Err(error) => {
             eprintln!(
-                "warning: RocketMQ, MQTT and JMS clients cannot connect: {error:#} \
+                "warning: HTTP, RocketMQ, MQTT and JMS clients cannot connect: {error:#} \
                  (--gateway-port chooses another port)"
             );
             None
@@ -167,6 +179,12 @@ pub(super) fn dashboard_line(dashboard: Option<&ringmq_dashboard::Running>) -> S
     dashboard.map_or_else(String::new, |dashboard| {
         format!("  dashboard    http://{}/\n", from_here(dashboard.address()))
     })
+}
+
+/// The same for the HTTP API.
+pub(super) fn http_api_line(gateway: Option<&ringmq_gateway::Running>) -> String {
+    let address = gateway.and_then(ringmq_gateway::Running::http_api_address);
+    address.map_or_else(String::new, |at| format!("  HTTP API     http://{}/v1\n", from_here(at)))
 }
 
 /// Errors of the servers name the options of their own programs: this puts in those of `dev`.
@@ -208,6 +226,7 @@ pub(super) fn addresses_json(
         "grpc": gateway.and_then(ringmq_gateway::Running::grpc_address).map(from_here),
         "mqtt": gateway.and_then(ringmq_gateway::Running::mqtt_address).map(from_here),
         "amqp": gateway.and_then(ringmq_gateway::Running::amqp_address).map(from_here),
+        "http_api": gateway.and_then(ringmq_gateway::Running::http_api_address).map(from_here),
         "dashboard": dashboard.map(|dashboard| from_here(dashboard.address())),
     });
     format!("{document}\n")
@@ -233,6 +252,7 @@ fn greeting(
     let mqtt = mqtt.map_or_else(String::new, |at| format!("  MQTT         {at}\n"));
     let amqp = gateway.and_then(ringmq_gateway::Running::amqp_address);
     let amqp = amqp.map_or_else(String::new, |at| format!("  JMS          amqp://{at}\n"));
+    let http_api = http_api_line(gateway);
     let runtime = match servers.runtime() {
         "io_uring" => "io_uring".to_owned(),
         other => {
@@ -249,6 +269,7 @@ fn greeting(
          {rocketmq}\
          {mqtt}\
          {amqp}\
+         {http_api}\
          \x20 data         {data}\n\n\
          In another terminal:\n\
          \x20 {ringmq} topic create demo\n\

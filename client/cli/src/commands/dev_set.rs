@@ -179,7 +179,7 @@ pub(super) fn run(args: &Dev, data: &Path, global: &Global) -> Result<(), Failur
             let brokers: Vec<_> = members.iter().map(|member| member.address.clone()).collect();
             dev::addresses_json(address, &brokers, gateway.as_ref(), dashboard.as_ref())
         } else {
-            greeting(&members, address, data, dashboard.as_ref())
+            greeting(&members, address, data, gateway.as_ref(), dashboard.as_ref())
         });
         while greeted.is_ok() {
             tokio::select! {
@@ -225,6 +225,7 @@ fn greeting(
     members: &[Member],
     namesrv: SocketAddr,
     data: &Path,
+    gateway: Option<&ringmq_gateway::Running>,
     dashboard: Option<&ringmq_dashboard::Running>,
 ) -> String {
     let ringmq = dev::command(namesrv);
@@ -254,7 +255,7 @@ fn greeting(
          Ctrl-C stops; messages stay.\n",
         members.len(),
         brokers.collect::<String>(),
-        dev::dashboard_line(dashboard),
+        dev::dashboard_line(dashboard) + &dev::http_api_line(gateway),
         data.display(),
         members.first().map_or(0, |member| member.child.id()),
     )

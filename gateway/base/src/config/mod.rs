@@ -47,10 +47,10 @@ ringmq_service::settings! {
     cluster_key_file: String as Trimmed = String::new();
     /// User for clients without credentials when access = on; if not set, such clients are rejected
     anonymous_user: String as Trimmed = String::new();
-    /// Maximum number of wrong MQTT or AMQP passwords per second for one user from one IP address;
+    /// Maximum number of wrong passwords per second for one user from one IP address;
     /// that user is then rejected from that address for the rest of the second
     user_login_failures_max: u32 = 3;
-    /// Maximum number of wrong MQTT or AMQP passwords per second from one IP address; all passwords
+    /// Maximum number of wrong passwords per second from one IP address; all passwords
     /// from that address are then rejected for the rest of the second
     address_login_failures_max: u32 = 100;
     /// Listen address that RocketMQ clients use as their name server; port 0 picks a free port
@@ -64,6 +64,8 @@ ringmq_service::settings! {
     mqtt_port: Option<u16> as Port = Some(1883);
     /// Port for AMQP 1.0 (JMS) clients; 0 disables it, "any" picks a free port
     amqp_port: Option<u16> as Port = Some(5672);
+    /// Port of the HTTP API, which sends and receives messages; 0 disables it, "any" picks a free port
+    http_api_port: Option<u16> as Port = None;
     /// TLS-only MQTT port; needs mqtt_port and tls_certificate; 0 disables it
     mqtt_tls_port: Option<u16> as Port = Some(8883);
     /// TLS-only AMQP port, opened if amqp_port and tls_certificate are set; 0 disables it
@@ -100,7 +102,7 @@ ringmq_service::settings! {
     connections_max: usize = 10_000;
     /// Maximum number of MQTT and AMQP clients shown in client listings
     listed_max: usize = 1_000;
-    /// Maximum size of a request frame
+    /// Maximum size of a request frame, or of a batch in the HTTP API
     frame_bytes_max: usize as Size = 16 << 20;
     /// Maximum size of a remoting frame header
     header_bytes_max: usize as Size = 256 << 10;
@@ -111,8 +113,8 @@ ringmq_service::settings! {
     /// Maximum size of unsent responses per connection; above it, no more messages are fetched for
     /// that connection
     answer_bytes_max: usize as Size = 32 << 20;
-    /// Maximum uncompressed size of the messages in one response to a remoting client; a single
-    /// message always fits
+    /// Maximum uncompressed size of the messages in one response to a remoting or HTTP client; a
+    /// single message always fits
     response_bytes_max: usize as Size = 8 << 20;
     /// HTTP/2 window of a gRPC request. Raise it for large messages over a long round trip; a
     /// connection can buffer up to 1 024 windows
@@ -123,7 +125,7 @@ ringmq_service::settings! {
     clients_max: usize = 100_000;
     /// Maximum number of producer groups that use transactions
     transaction_groups_max: usize = 1_000;
-    /// Maximum number of (group, topic, filter) combinations that gRPC clients receive from
+    /// Maximum number of (group, topic, filter) combinations that gRPC and HTTP clients receive from
     receivers_max: usize = 10_000;
     /// Maximum number of unacknowledged messages across all gRPC push consumers
     held_max: usize = 1_000_000;
@@ -229,6 +231,9 @@ ringmq_service::settings! {
     amqp_connect_timeout: Duration as Seconds = Duration::from_secs(5);
     /// Time after which an idle AMQP connection is closed
     amqp_idle_timeout: Duration as Seconds = Duration::from_secs(120);
+    /// Time within which an HTTP client must send the head of a request, and the longest pause in its
+    /// body
+    http_api_read_timeout: Duration as Seconds = Duration::from_secs(10);
 }
 
 impl Config {

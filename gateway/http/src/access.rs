@@ -1,0 +1,104 @@
+//! Who sends a request.
+//!
+//! Invariants:
+//! - each request is judged by its own credentials, because a proxy shares connections between users;
+//! - a connection counts against the quota of the user of its last request;
+//! - no web page is served, with or without access control: browsers add passwords and certificates
+//!   by themselves.
+
+use crate::problem::{Problem, Result};
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use hyper::header::{AUTHORIZATION, HOST, HeaderValue, ORIGIN};
+use hyper::{HeaderMap, StatusCode};
+use ring::digest::{Digest, SHA256, digest};
+use ringmq_gateway_base::login::Login;
+use ringmq_gateway_base::socket::Visitor;
+use ringmq_gateway_base::users::{Agent, Identity};
+use ringmq_gateway_base::{Base, Config};
+use ringmq_service::exposure::is_own_host;
+use std::sync::Arc;
+
+/// The authenticated sender of a request.
+pub(crate) struct Caller {
+    pub(crate) agent: Arc<Agent>,
+    /// `None` without access control.
+    login: Option<Box<Login>>,
+    /// A hash, so that the time of a comparison says nothing about the password.
+    credentials: Option<Digest>,
+}
+
+impl Caller {
+    /// `last`: the caller of the connection's previous request.
+    pub(crate) async fn authenticate(
+        base: &Base,
+        visitor: &Visitor,
+        headers: &HeaderMap,
+        last: Option<Caller>,
+    ) -> Result<Caller> {
+        let header =
+            headers.get(AUTHORIZATION).filter(|_| base.config.access).map(HeaderValue::as_bytes);
+        let credentials = header.map(|header| digest(&SHA256, header));
+        if let Some(last) = last.filter(|last| last.is_valid_for(credentials.as_ref())) {
+            return Ok(last);
+        }
+        let (name, password) = header.map(read_basic).transpose()?.unzip();
+        let password = password.as_deref().map(str::as_bytes);
+        let (user, login) =
+            Box::pin(base.passwords.admit(base, visitor, name.as_deref(), password)).await?;
+        let agent = Box::pin(Identity::of(base, &user, visitor.address)).await?.agent;
+        Ok(Caller { agent, login, credentials })
+    }
+
+    fn is_valid_for(&self, credentials: Option<&Digest>) -> bool {
+        self.credentials.as_ref().map(Digest::as_ref) == credentials.map(Digest::as_ref)
+            && self.check().is_ok()
+    }
+
+    /// Fails if the user was deleted, or has another password.
+    pub(crate) fn check(&self) -> Result<()> {
+        let Some(login) = &self.login else { return Ok(()) };
+        login.user().map(drop).map_err(|why| Problem::new(StatusCode::UNAUTHORIZED, why))
+    }
+
+    /// Waits until [`Caller::check`] fails.
+    pub(crate) async fn revoked(&mut self) -> Problem {
+        loop {
+            match (self.check(), &mut self.login) {
+                (Err(problem), _) => return problem,
+                (Ok(()), Some(login)) => login.changed().await,
+                (Ok(()), None) => std::future::pending().await,
+            }
+        }
+    }
+}
+
+/// Reads name and password from an `Authorization` header.
+pub(crate) fn read_basic(header: &[u8]) -> Result<(String, String)> {
+    let read = || {
+        let (_, encoded) = header
+            .split_at_checked(6)
+            .filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"Basic "))?;
+        let text = String::from_utf8(BASE64_STANDARD.decode(encoded.trim_ascii()).ok()?).ok()?;
+        text.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
+    };
+    read().ok_or_else(|| {
+        Problem::new(
+            StatusCode::UNAUTHORIZED,
+            "send the name and password of a user with Basic authentication",
+        )
+    })
+}
+
+/// Refuses the requests of web pages. They have `Origin` even after DNS rebinding; `Host` is a second
+/// guard where only loopback protects the cluster.
+pub(crate) fn refuse_web_pages(config: &Config, headers: &HeaderMap) -> Result<()> {
+    let is_foreign = |host: &HeaderValue| !host.to_str().is_ok_and(|host| is_own_host(host, &[]));
+    let detail = if headers.contains_key(ORIGIN) {
+        "the request has an Origin header, and web pages may not use this API: call it from a server"
+    } else if !config.access && !config.insecure && headers.get(HOST).is_some_and(is_foreign) {
+        "the Host header must be localhost or an IP address; other names need access control or --insecure"
+    } else {
+        return Ok(());
+    };
+    Err(Problem::new(StatusCode::FORBIDDEN, detail))
+}

@@ -1,0 +1,29 @@
+//! The HTTP API. `docs/clients/http.md` and `openapi.json` describe it.
+//!
+//! The Rust API of this crate is internal to RingMQ and may change in any release.
+//!
+//! Invariant: no request depends on an earlier one, so each can go to any gateway.
+//!
+//! | | |
+//! |---|---|
+//! | `connection.rs`, `timeouts.rs` | HTTP/1.1 connections, and the end of slow ones |
+//! | `access.rs` | who sends a request; keeps web pages out |
+//! | `operation.rs`, `query.rs` | what a method and a URL ask for, without I/O |
+//! | `send.rs`, `receive.rs` | the operations |
+//! | `problem.rs` | errors |
+
+mod access;
+mod connection;
+pub mod fuzzing;
+mod operation;
+mod problem;
+mod query;
+mod receive;
+mod send;
+mod timeouts;
+
+pub use connection::HttpApi;
+
+fn to_json(value: &impl serde::Serialize) -> String {
+    serde_json::to_string(value).expect("strings and numbers always serialise") + "\n"
+}
