@@ -36,6 +36,7 @@ mod subjects {
     mod filter;
     mod fleet;
     mod functions;
+    mod http;
     mod idle;
     mod load;
     mod lookup;
@@ -131,6 +132,8 @@ mod subjects {
         Mirror(mirror::Options),
         /// The client crate on RingMQ, against Kafka, NATS JetStream and RocketMQ with their clients
         Peers(peers::Options),
+        /// Durable sends through the HTTP API, against gRPC
+        Http(http::Options),
         /// A name server of 100 000 topics
         Routes(routes::Options),
         /// Devices with MQTT at a gateway
@@ -174,6 +177,7 @@ mod subjects {
                 Subject::Rocketmq(options) => rocketmq::run(place, options),
                 Subject::Mirror(options) => mirror::run(place, options),
                 Subject::Peers(options) => peers::run(place, options),
+                Subject::Http(options) => http::run(place, options),
                 Subject::Routes(options) => routes::run(options),
                 Subject::Devices(options) => devices::run(place, options),
                 Subject::Fleet(options) => fleet::run(place, options),

@@ -1,0 +1,128 @@
+//! Durable sends through a gateway's HTTP API, against its gRPC port. Both clients are hyper with a
+//! request that was encoded before, and have one in flight on each connection.
+
+use crate::rig::place::Place;
+use crate::rig::{bed, server};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use http_body_util::{BodyExt as _, Full};
+use hyper::Request;
+use hyper::client::conn::{http1, http2};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use ringmq_bench::goals::{Goal, Results, rounds};
+use std::net::SocketAddr;
+use std::time::Instant;
+use tokio::net::TcpStream;
+
+const BODY: [u8; 1024] = [b'x'; 1024];
+/// Field 1 of a gRPC status, with the code 20 000.
+const GRPC_OK: &[u8] = b"\x08\xa0\x9c\x01";
+
+#[derive(Debug, clap::Args)]
+pub struct Options {
+    /// Turns of each side
+    #[arg(long, default_value_t = 7)]
+    rounds: usize,
+    #[arg(long, default_value_t = 64)]
+    connections: usize,
+    /// Messages of each connection in a turn
+    #[arg(long, default_value_t = 500)]
+    messages: usize,
+}
+
+pub fn run(place: &Place, options: &Options) -> anyhow::Result<Results> {
+    let folder = place.folder()?;
+    let namesrv = server::namesrv()?;
+    let mut broker = server::Options::new(&folder.path().join("data"));
+    broker.namesrv = Some(namesrv.address("listen")?);
+    broker.flags.extend(["--flush=sync", "--auto-create-topics=true"].map(str::to_owned));
+    let _broker = broker.start()?;
+    let gateway =
+        server::gateway_with(namesrv.address("listen")?, &["--http-api-port=any".to_owned()])?;
+    let addresses = [gateway.address("http_api")?, gateway.address("grpc")?];
+    let runtime = bed::runtime()?;
+    // It waits for the broker, and creates the topic.
+    runtime.block_on(send_by_http(addresses[0], 1))?;
+    let total = (options.connections * options.messages) as f64;
+    let mut rates = [Vec::new(), Vec::new()];
+    let mut cpu_us = [Vec::new(), Vec::new()];
+    // The first round warms up.
+    for round in 0..=options.rounds {
+        for side in [round % 2, 1 - round % 2] {
+            place.settle()?;
+            let cpu_before = gateway.cpu_seconds()?;
+            let begun = Instant::now();
+            runtime.block_on(try_join_all((0..options.connections).map(|_| async move {
+                match side {
+                    0 => send_by_http(addresses[side], options.messages).await,
+                    _ => send_by_grpc(addresses[side], options.messages).await,
+                }
+            })))?;
+            if round > 0 {
+                rates[side].push(total / begun.elapsed().as_secs_f64());
+                cpu_us[side].push((gateway.cpu_seconds()? - cpu_before) * 1e6 / total);
+            }
+        }
+    }
+    let mut results = Results::new("http");
+    let what = format!("durable sends, {} connections", options.connections);
+    results.paired(what, "messages/s", (&rates[0], &rates[1]), "gRPC", Goal::AtLeast(1.0));
+    results.paired(
+        "CPU of the gateway",
+        "us/message",
+        (&cpu_us[0], &cpu_us[1]),
+        "gRPC",
+        Goal::Shown,
+    );
+    results.note(rounds("HTTP", &rates[0]));
+    results.note(rounds("gRPC", &rates[1]));
+    Ok(results)
+}
+
+async fn connect(address: SocketAddr) -> anyhow::Result<TokioIo<TcpStream>> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    Ok(TokioIo::new(stream))
+}
+
+async fn send_by_http(address: SocketAddr, count: usize) -> anyhow::Result<()> {
+    let request = Request::post("/v1/topics/bench/messages")
+        .header("host", "localhost")
+        .body(Full::new(Bytes::from_static(&BODY)))?;
+    let (mut sender, connection) =
+        http1::handshake::<_, Full<Bytes>>(connect(address).await?).await?;
+    tokio::spawn(connection);
+    for _ in 0..count {
+        sender.ready().await?;
+        let (head, body) = sender.send_request(request.clone()).await?.into_parts();
+        let body = body.collect().await?.to_bytes();
+        anyhow::ensure!(head.status.is_success(), "refused: {body:?}");
+    }
+    Ok(())
+}
+
+async fn send_by_grpc(address: SocketAddr, count: usize) -> anyhow::Result<()> {
+    // A protobuf field of less than 16 KiB.
+    let field = |number: u8, bytes: &[u8]| {
+        [&[(number << 3) | 2, bytes.len() as u8 | 0x80, (bytes.len() >> 7) as u8][..], bytes]
+            .concat()
+    };
+    let id = field(3, b"0156F7E71C361B21BC024CCDBE00000000");
+    let message =
+        field(1, &[field(1, &field(2, b"bench")), field(3, &id), field(4, &BODY)].concat());
+    let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let request = Request::post("http://localhost/apache.rocketmq.v2.MessagingService/SendMessage")
+        .header("content-type", "application/grpc")
+        .header("x-mq-client-id", "bench")
+        .body(Full::new(Bytes::from(frame)))?;
+    let (mut sender, connection) =
+        http2::handshake::<_, _, Full<Bytes>>(TokioExecutor::new(), connect(address).await?)
+            .await?;
+    tokio::spawn(connection);
+    for _ in 0..count {
+        let body =
+            sender.send_request(request.clone()).await?.into_body().collect().await?.to_bytes();
+        anyhow::ensure!(body.get(7..11) == Some(GRPC_OK), "refused: {body:?}");
+    }
+    Ok(())
+}
