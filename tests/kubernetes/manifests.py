@@ -138,6 +138,14 @@ def check_network(objects: list[Object]) -> None:
     assert sorted(scraped) == ["mq-brokers", "mq-gateway-metrics", "mq-names", "mq-replicas"], scraped
 
 
+def check_http_api(chart: Path) -> None:
+    for is_on in [False, True]:
+        objects = render(chart, {**EVERYTHING, "gateway": {"httpApi": is_on}}, PRODUCTION)
+        for kind in ["Service", "NetworkPolicy"]:
+            assert ("8083" in str(of_kind(objects, kind)["mq-gateway"])) == is_on, kind
+        assert ("--http-api-port=8083" in pods(objects)["mq-gateway"]["spec"]["containers"][0]["command"]) == is_on
+
+
 def check_schemas(objects: list[Object]) -> None:
     with tempfile.NamedTemporaryFile("w", suffix=".yaml") as file:
         # Kubernetes has no schema for the Prometheus Operator's objects.
@@ -176,6 +184,7 @@ def check(chart: Path) -> None:
     check_numbers(chart)
     check_hook_time(chart)
     check_rejections(chart)
+    check_http_api(chart)
     objects = render(chart, EVERYTHING, PRODUCTION)
     check_placement(objects)
     check_network(objects)

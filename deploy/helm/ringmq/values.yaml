@@ -80,6 +80,8 @@ gateway:
   environment: {}
   # RocketMQ remoting ports of the Service: one for each broker name that the cluster has ever had.
   brokerPorts: 8
+  # Serves the HTTP API on port 8083.
+  httpApi: false
   # A certificate for clients in place of that in security.tlsSecret, with the keys tls.crt and tls.key.
   tlsSecret: ""
   # Turns on mutual TLS. With the key ca.crt, which signed the clients' certificates.

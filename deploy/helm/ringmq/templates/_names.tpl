@@ -48,6 +48,9 @@ app.kubernetes.io/component: {{ last . }}
 {{- define "ringmq.gatewayPorts" -}}
 namesrv: 10920
 grpc: 8081
+{{- if (.Values.gateway).httpApi }}
+api: 8083
+{{- end }}
 {{- if (.Values.security).enabled }}
 mqtts: 8883
 amqps: 5671

@@ -57,6 +57,9 @@ spec:
             - --listen=0.0.0.0:10920
             - --http-listen=0.0.0.0:5557
             - --namesrv={{ include "ringmq.names" . }}
+            {{- if $gateway.httpApi }}
+            - --http-api-port=8083
+            {{- end }}
             {{- if $isSecured }}
             - --access=on
             - --cluster-key-file=/etc/ringmq/cluster-key/cluster.key
