@@ -16,6 +16,7 @@ pub mod elections;
 pub mod faulty;
 pub mod grpc;
 pub mod hand_over;
+pub mod http;
 pub mod member;
 pub mod mirror;
 #[path = "../sim/src/modules.rs"]

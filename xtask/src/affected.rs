@@ -24,6 +24,7 @@ const RULES: &[(&str, &str)] = &[
     ("CONTRIBUTING.md", "test:live:examples::"),
     ("README.md", "test:live:examples::"),
     ("SECURITY.md", ""),
+    ("docs/clients/http.md", "test:cli:manual::"),
     ("docs/clients/", "test:live:examples:: test:applications:manual:: faults compare"),
     ("docs/operating/", "faults"),
     ("docs/runbook.md", "unit test:cli:alerts::"),

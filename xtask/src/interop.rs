@@ -26,6 +26,8 @@ pub(crate) const PYTHON_CLIENT: &str = "rocketmq-python-client==5.1.2";
 pub(crate) const MQTT_CLIENT: &str = "paho-mqtt==2.2.0";
 /// Apache Qpid Proton, which speaks AMQP 1.0. It is built from source, with Python's headers.
 pub(crate) const AMQP_CLIENT: &str = "python-qpid-proton==0.40.0";
+/// Checks the HTTP API against its OpenAPI document.
+const SCHEMATHESIS: &str = "schemathesis==4.32.5";
 /// The client for MQTT in browsers.
 const BROWSER_CLIENT: &str = "mqtt@5.17.0";
 /// The client for Node.js, which speaks gRPC. `tests/interop/go` names the one for Go.
@@ -93,6 +95,10 @@ pub(crate) fn run(args: &[String]) -> anyhow::Result<()> {
     }
     command.env("INTEROP_PYTHON", python).env("INTEROP_NODE", node).env("INTEROP_GO", go);
     command.env("INTEROP_BROWSER", install_node("browser", &[BROWSER_CLIENT])?);
+    if !skips("openapi::") {
+        let python = install_python("schemathesis", &[SCHEMATHESIS])?;
+        command.env("INTEROP_SCHEMATHESIS", python.with_file_name("schemathesis"));
+    }
     command.envs(rust.map(|rust| ("INTEROP_RUST", rust)));
     crate::run(command)
 }

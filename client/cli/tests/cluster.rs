@@ -665,6 +665,7 @@ fn a_taken_port_of_the_gateway_costs_a_warning() {
     warns("--gateway-port", "RocketMQ, MQTT and JMS clients cannot connect");
     warns("--grpc-port", "RocketMQ's gRPC clients cannot connect");
     warns("--mqtt-port", "MQTT clients cannot connect");
+    warns("--http-api-port", "HTTP clients cannot connect");
     warns("--amqp-port", "JMS clients cannot connect");
 }
 

@@ -1,4 +1,4 @@
-//! The commands of the tutorial and of the command-line page print what these pages show.
+//! The commands of the tutorial, the command-line page and the HTTP page print what these pages show.
 //!
 //! A page's `console` blocks run from first to last in one bash, in a new directory. Blocks in
 //! other languages do not run. In a `console` block:
@@ -26,6 +26,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_ringmq");
 const REPEAT: &str = "<!-- test: repeat -->";
+/// In a command, this stands for the HTTP API of the page's cluster.
+const HTTP_API: &str = "http://127.0.0.1:8083/v1";
 /// The shell prints this after each command, followed by the exit code.
 const END: &str = "end-of-command:";
 /// Limit for one command, and for all repetitions of one.
@@ -39,6 +41,17 @@ fn the_tutorial_works_as_printed() {
 #[test]
 fn the_command_line_page_works_as_printed() {
     follow("docs/start/command-line.md");
+}
+
+#[test]
+fn the_http_page_works_as_printed() {
+    // `cargo test` needs only Rust and a C compiler. `.ci/run` installs these.
+    let is_missing = |tool: &&str| Command::new(tool).arg("--version").output().is_err();
+    if let Some(tool) = ["curl", "jq"].into_iter().find(is_missing) {
+        assert!(std::env::var_os("CI").is_none(), "{tool} is not installed");
+        return eprintln!("skipped: {tool} is not installed");
+    }
+    follow("docs/clients/http.md");
 }
 
 #[test]
@@ -108,9 +121,12 @@ fn follow(page: &str) {
             run(&format!("export NAMESRV_ADDR={} PID={}", dev.namesrv, pid.unwrap_or_default()));
             (greeting(dev), 0)
         } else {
+            let greeting = &cluster.as_ref().unwrap().greeting;
+            let api = greeting.lines().find_map(|line| line.trim().strip_prefix("HTTP API"));
+            let command = step.command.replace(HTTP_API, api.unwrap().trim());
             let begun = Instant::now();
             loop {
-                let result = run(&step.command);
+                let result = run(&command);
                 if is_right(&result) || !step.repeats || begun.elapsed() > LIMIT {
                     break result;
                 }

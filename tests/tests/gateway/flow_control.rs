@@ -9,6 +9,7 @@ use ringmq::{Message, MessageType, TopicSpec};
 use ringmq_tests::amqp::{ACCEPTED, Amqp, Value, list, text};
 use ringmq_tests::cli::json;
 use ringmq_tests::grpc::{Fields, Grpc};
+use ringmq_tests::http::Http;
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::stored;
 use ringmq_tests::site::{Site, read_topic, send_all};
@@ -36,7 +37,7 @@ fn receive(grpc: &mut Grpc, group: &str, topic: &str, most: u64) -> Vec<Fields> 
 
 #[test]
 fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
-    let site = gateway_site(&[]);
+    let site = gateway_site(&["--http-api-port=any"]);
     let fill = |topic: &'static str| {
         site.run(async |client| {
             client
@@ -48,7 +49,7 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
             send_all(&producer, (0..200).map(|_| Message::new(topic, "x"))).await;
         });
     };
-    ["remoting", "grpc", "amqp"].into_iter().for_each(fill);
+    ["remoting", "grpc", "amqp", "http"].into_iter().for_each(fill);
     json(&site.namesrv(), &format!("topic create mqtt --queues 1 --max-consume-rate {RATE}"));
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -72,6 +73,15 @@ fn consumers_of_every_protocol_are_held_to_a_rate_limit() {
             amqp.consumer("amqp", 200);
             while limited.count < 70 {
                 limited.add(amqp.receive().into_iter().count());
+            }
+        });
+        scope.spawn(|| {
+            let mut limited = Limited::new();
+            let mut http = Http::connect(site.gateway());
+            while limited.count < 70 {
+                limited.add(
+                    http.post("groups/of-http/receive?topic=http&max=32", "").messages().len(),
+                );
             }
         });
         let address = site.gateway().value("mqtt").parse().unwrap();

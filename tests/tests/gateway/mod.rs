@@ -1,4 +1,4 @@
-//! RocketMQ, MQTT and AMQP at the gateway, with clients of our own.
+//! RocketMQ, MQTT, AMQP and HTTP at the gateway, with clients of our own.
 
 mod amqp;
 mod amqp_queues;
@@ -10,6 +10,7 @@ mod fixed_topics;
 mod flow_control;
 mod grpc;
 mod grpc_fields;
+mod http;
 mod login_limits;
 mod lost_brokers;
 mod mirror;

@@ -4,6 +4,7 @@
 use super::signatures::{guarded_gateway, signed};
 use crate::access::users::{Guarded, password};
 use ringmq_tests::amqp::Amqp;
+use ringmq_tests::http::Http;
 use ringmq_tests::mqtt::{Mqtt, Version};
 use ringmq_tests::remoting::Remoting;
 use ringmq_tests::server::Process;
@@ -20,7 +21,11 @@ fn start(quotas: &[&str]) -> (Process, Process, Guarded) {
     });
     assert_eq!(cluster.create_user("root", "shop", quotas).0, Some(0));
     cluster.ok(&["acl", "create", "shop", "--allow", "subscribe", "--topic", "mqtt"]);
-    (guarded_gateway(&cluster, &["--http-listen=127.0.0.1:0"]), broker, cluster)
+    (
+        guarded_gateway(&cluster, &["--http-listen=127.0.0.1:0", "--http-api-port=any"]),
+        broker,
+        cluster,
+    )
 }
 
 fn greet(gateway: &Process, id: &str, user: &str, password: &str) -> (u8, Mqtt) {
@@ -47,7 +52,12 @@ fn connections_of_all_protocols_count_against_one_quota() {
     assert!(amqp().is_none());
     assert!(remoting().0.remark.contains("3 connections to this gateway"));
     assert_eq!(greet(&gateway, "b", "root", &password("root")).0, 0);
+    let mut http = Http::connect(&gateway).user("shop", &right);
+    assert_eq!(http.post("topics/mqtt/batch", "").status, 429);
     drop(third);
+    eventually("HTTP takes its place", || http.post("topics/mqtt/batch", "").status == 200);
+    assert!(amqp().is_none());
+    drop(http);
     eventually("its place is free", || greet(&gateway, "b", "shop", &right).0 == 0);
 }
 

@@ -8,6 +8,7 @@ use ringmq::access::{AccessKey, Action, Rule, UserSpec};
 use ringmq::{ConsumeFrom, ErrorKind, Filter, Message, TopicSpec};
 use ringmq_tests::amqp::{ACCEPTED, Amqp, Value};
 use ringmq_tests::grpc::{Fields, Grpc};
+use ringmq_tests::http::Http;
 use ringmq_tests::mqtt::{Mqtt, Version, packet::Packet};
 use ringmq_tests::remoting::Remoting;
 use ringmq_tests::server::Process;
@@ -23,6 +24,7 @@ enum Door {
     Mqtt,
     MqttShared,
     Amqp,
+    Http,
     Dashboard,
 }
 
@@ -54,7 +56,7 @@ fn cases() -> Vec<Case> {
     use Door::*;
     use Loss::{GroupRightRemoved, NoRight, PasswordChanged, RightRemoved, UserDeleted};
     let mut all = Vec::new();
-    for door in [Native, Remoting, Grpc, Mqtt, MqttShared, Amqp, Dashboard] {
+    for door in [Native, Remoting, Grpc, Mqtt, MqttShared, Amqp, Http, Dashboard] {
         for consumes in [false, true] {
             for loss in
                 [Loss::None, NoRight, RightRemoved, GroupRightRemoved, PasswordChanged, UserDeleted]
@@ -96,6 +98,7 @@ impl Case {
             Door::Grpc => Some(self.grpc(gateway)),
             Door::Mqtt | Door::MqttShared => self.mqtt(gateway),
             Door::Amqp => self.amqp(gateway),
+            Door::Http => Some(self.http(gateway)),
             Door::Dashboard => {
                 let (cookie, path) =
                     (dashboard::sign_in(web, &self.name), format!("/topics/{}", self.name));
@@ -163,6 +166,21 @@ impl Case {
         })
     }
 
+    fn http(&self, gateway: &Process) -> Attempt<'_> {
+        let name = &self.name;
+        let mut client = Http::connect(gateway).user(name, &password(name));
+        let path = match self.consumes {
+            true => format!("groups/{name}/receive?topic={name}&wait=0"),
+            false => format!("topics/{name}/messages"),
+        };
+        Box::new(move || {
+            let response = client.post(&path, "");
+            let is_empty = response.json["messages"].as_array().is_some_and(Vec::is_empty);
+            ([200, 401, 403].contains(&response.status) && !is_empty)
+                .then_some(response.status == 200)
+        })
+    }
+
     fn mqtt(&self, gateway: &Process) -> Option<Attempt<'_>> {
         let mut client = Mqtt::open(gateway.value("mqtt").parse().unwrap(), Version::V5_0);
         assert_eq!(client.greet("c", Some((&self.name, &password(&self.name)))), 0, "{self:?}");
@@ -214,7 +232,10 @@ fn access_ends_on_open_connections_of_every_protocol() {
         }
     });
     let topics: Vec<_> = cases.iter().map(|case| format!("{0}/#={0}", case.name)).collect();
-    let gateway = guarded_gateway(&cluster, &[&format!("--mqtt-topics={}", topics.join(";"))]);
+    let gateway = guarded_gateway(
+        &cluster,
+        &["--http-api-port=any", &format!("--mqtt-topics={}", topics.join(";"))],
+    );
     let web = dashboard::start(&cluster, &[]);
     let is_served = |case: &Case, attempt: &mut Attempt<'_>| {
         let mut served = None;

@@ -20,6 +20,7 @@ const CONNECT: &[u8] = b"\x10\x0d\0\x04MQTT\x04\x02\0\0\0\x01c";
 const SASL: &[u8] = b"AMQP\x03\x01\0\0";
 /// Its `sasl-init` with EXTERNAL.
 const EXTERNAL: &[u8] = b"\0\0\0\x18\x02\x01\0\0\0\x53\x41\xc0\x0b\x01\xa3\x08EXTERNAL";
+const EMPTY_BATCH: &[u8] = b"POST /v1/topics/t/batch HTTP/1.1\r\n\r\n";
 const HTTP_2: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 fn port(gateway: &Process, name: &str) -> SocketAddr {
@@ -43,7 +44,8 @@ fn with_tls_required_no_port_responds_to_plain_text() {
     let (site, made) =
         (Site::new(folder.path(), &[]), Certificates::new(&folder.path().join("tls"), &[]));
     site.run(async |_| assert_eq!(ringmq(&site.namesrv(), "topic create t").code, Some(0)));
-    let (flags, more) = (made.flags(false), ["--tls-required", "--http-listen=127.0.0.1:0"]);
+    let (flags, more) =
+        (made.flags(false), ["--tls-required", "--http-listen=127.0.0.1:0", "--http-api-port=any"]);
     let gateway = gateway(&site.namesrv(), &[&strings(&flags)[..], &more].concat());
     let mut names = Remoting::encrypted(gateway.address(), &made);
     let remoting = names.request(106, &[], b"");
@@ -56,6 +58,7 @@ fn with_tls_required_no_port_responds_to_plain_text() {
         (port(&gateway, "mqtts"), CONNECT),
         (port(&gateway, "amqp"), SASL),
         (port(&gateway, "amqps"), SASL),
+        (port(&gateway, "http_api"), EMPTY_BATCH),
     ];
     for (address, request) in ports {
         let mut plain = TcpStream::connect(address).unwrap();
@@ -103,7 +106,8 @@ fn a_client_certificate_stands_for_its_user_until_that_is_deleted() {
     cluster.first_user();
     let [made, foreign] =
         ["tls", "foreign"].map(|it| Certificates::new(&cluster.site.folder().join(it), &[]));
-    let (flags, more) = (made.flags(true), ["--tls-required", "--certificate-users=on"]);
+    let (flags, more) =
+        (made.flags(true), ["--tls-required", "--certificate-users=on", "--http-api-port=any"]);
     let gateway = guarded_gateway(&cluster, &[&strings(&flags)[..], &more].concat());
     let mqtt = |shown: Option<&Certificates>| {
         let mut stream = made.stream(port(&gateway, "mqtt"), shown).ok()?;
@@ -128,9 +132,17 @@ fn a_client_certificate_stands_for_its_user_until_that_is_deleted() {
     };
     assert!(frame(b"").windows(8).any(|name| name == b"EXTERNAL"));
     assert!(frame(EXTERNAL).ends_with(b"\x50\0"), "the outcome is ok");
+    let http = || {
+        response::<12>(
+            &mut made.stream(port(&gateway, "http_api"), Some(&made)).unwrap(),
+            EMPTY_BATCH,
+        )
+    };
+    assert_eq!(http(), Some(*b"HTTP/1.1 200"));
 
     cluster.ok(&["user", "rm", "client"]);
     assert_eq!(open.read(&mut [0]).unwrap(), 0);
+    assert_eq!(http(), Some(*b"HTTP/1.1 401"));
     eventually("it is unknown", || remoting.call(106, &[], b"").code == 16);
 }
 

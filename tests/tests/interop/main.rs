@@ -9,6 +9,7 @@ mod first_programs;
 mod jms;
 mod migration;
 mod mirrored;
+mod openapi;
 mod priority;
 mod reference;
 mod rocketmq;

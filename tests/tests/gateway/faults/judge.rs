@@ -1,7 +1,7 @@
 //! What the clients of a fault run have observed, and which promises that breaks.
 
 use super::amqp::judge::{SHARED, SOLE};
-use super::{TEAMS, amqp, mqtt};
+use super::{TEAMS, USERS, amqp, mqtt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Instant;
@@ -25,6 +25,8 @@ pub(super) struct Tenure {
 pub(super) struct Ledger {
     /// With the place of those whose order is promised.
     pub(super) acknowledged: BTreeMap<String, Option<Place>>,
+    /// Those whose error has said that they are not stored.
+    pub(super) not_stored: BTreeSet<String>,
     /// By orderly consumers, in the order of their first deliveries.
     pub(super) ordered: BTreeMap<Place, Vec<String>>,
     /// By the kind of consumer.
@@ -41,6 +43,7 @@ pub(super) struct Ledger {
 #[derive(Default)]
 pub(super) struct Verdict {
     acknowledged: usize,
+    not_stored: usize,
     tenures: usize,
     pub(super) lost: Vec<String>,
     pub(super) out_of_order: Vec<String>,
@@ -65,7 +68,7 @@ const OF_USERS: [&str; 9] =
 
 /// The consumers that each message of a team must reach.
 fn consumers(team: &str) -> &'static [&'static str] {
-    if team == "grpc" { &["receive"] } else { &["orderly", "pop"] }
+    if USERS.contains(&team) { &["orderly", "pop"] } else { &["receive"] }
 }
 
 pub(super) fn parts(body: &str) -> (&str, u64) {
@@ -90,7 +93,7 @@ impl Ledger {
     /// Whether each team has done everything again since then.
     pub(super) fn flows_since(&self, before: &Ledger) -> Result<(), String> {
         for team in TEAMS {
-            let others: &[&str] = if team == "grpc" { &["send"] } else { &OF_USERS };
+            let others: &[&str] = if USERS.contains(&team) { &OF_USERS } else { &["send"] };
             for what in consumers(team).iter().chain(others) {
                 if self.done.get(&(team, what)) <= before.done.get(&(team, what)) {
                     return Err(format!("{what} of team {team}"));
@@ -105,7 +108,9 @@ impl Ledger {
     pub(super) fn verdict(&self, before: &Ledger, least: usize) -> Verdict {
         let (acknowledged, tenures) = (self.acknowledged.len(), self.tenures.len());
         let (leaks, stuck) = (self.leaks.clone(), Vec::from_iter(self.flows_since(before).err()));
-        let mut verdict = Verdict { acknowledged, tenures, leaks, stuck, ..Verdict::default() };
+        let not_stored = self.not_stored.len();
+        let mut verdict =
+            Verdict { acknowledged, not_stored, tenures, leaks, stuck, ..Verdict::default() };
         for body in self.acknowledged.keys() {
             let lacks =
                 |kind: &&&str| !self.consumed.get(**kind).is_some_and(|all| all.contains(body));
@@ -128,6 +133,10 @@ impl Ledger {
                 last = last.max(parts(body).1);
             }
         }
+        let refuted = self.consumed.values().flat_map(|all| all.intersection(&self.not_stored));
+        verdict
+            .violations
+            .extend(refuted.map(|body| format!("{body} is stored despite its error")));
         verdict.overlaps = self.overlaps();
         self.mqtt.judge(least, &mut verdict);
         self.amqp.judge(least, &mut verdict);
@@ -191,6 +200,7 @@ impl Verdict {
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} acknowledged, {} locks", self.acknowledged, self.tenures)?;
+        write!(f, ", {} reported as not stored", self.not_stored)?;
         for (kind, count) in &self.checked {
             write!(f, ", {count} {kind}")?;
         }
@@ -211,4 +221,12 @@ fn a_run_without_traffic_or_with_a_leak_fails() {
     let verdict = ledger.verdict(&Ledger::default(), 15);
     assert_eq!(verdict.kinds(), ["leaked", "stuck", "too few"]);
     assert_eq!(verdict.too_few.len(), 2 * verdict.checked.len(), "each kind of each user");
+}
+
+#[test]
+fn a_message_that_arrives_although_it_was_reported_as_not_stored_fails_a_run() {
+    let mut ledger = Ledger::default();
+    ledger.not_stored.insert("http:1".to_owned());
+    ledger.consume("http", "receive", "http:1");
+    assert_eq!(ledger.verdict(&Ledger::default(), 0).violations.len(), 1);
 }

@@ -1,4 +1,4 @@
-//! RocketMQ's protocols, MQTT and AMQP 1.0 under seeded faults: two gateways, two replica sets and three
+//! RocketMQ's protocols, MQTT, AMQP 1.0 and HTTP under seeded faults: two gateways, two replica sets and three
 //! name servers are killed, stopped, frozen and restarted, while teams with equal client ids produce and
 //! consume.
 //!
@@ -9,6 +9,7 @@
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
 mod amqp;
+mod http;
 mod judge;
 mod moves;
 mod mqtt;
@@ -26,9 +27,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-/// Teams of remoting clients, and the one whose gRPC clients sign nothing. Their topics and groups begin
+/// Teams of remoting clients, the one whose gRPC clients sign nothing, and one for HTTP. Their topics and groups begin
 /// with their names.
-const TEAMS: [&str; 3] = ["red", "blue", "grpc"];
+const TEAMS: [&str; 4] = ["red", "blue", "grpc", "http"];
 /// The teams that log in with a password, and use MQTT and AMQP too.
 const USERS: [&str; 2] = ["red", "blue"];
 /// The messages of each kind that a user has had by MQTT and AMQP before the first fault. In the end, it
@@ -63,6 +64,9 @@ fn start_with(mut set: ReplicaSet) -> ReplicaSet {
                 ],
             },
         );
+    }
+    for number in [0, 1] {
+        set.add_flags(Server::Gateway(number), &[&format!("--http-api-port={}", http::PORT)]);
     }
     set.start_all();
     let admin = set.client().admin();
@@ -189,6 +193,7 @@ fn run_on(
         let mut for_clients = Random::new(!seed);
         mqtt::start(scope, &world, &mut for_clients);
         amqp::start(scope, &world, &mut for_clients);
+        http::start(scope, &world, &mut for_clients);
         let is_warm = |ledger: &Ledger| {
             let nothing = Ledger::default();
             ledger.flows_since(&nothing)?;
