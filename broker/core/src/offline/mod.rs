@@ -19,7 +19,7 @@ mod walk;
 pub use crate::state::trash::TrashEntry;
 pub use survey::{Loss, Report, SegmentCount, Survey, Verdict};
 pub use trash::TrashScan;
-pub use walk::{Check, Damage, Event, Log, Read, Walk};
+pub use walk::{Check, Damage, Event, Log, LogPiece, Read, Walk};
 
 use crate::peer::Change;
 use crate::state::records::read_change;

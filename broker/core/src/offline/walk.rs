@@ -1,7 +1,9 @@
 //! Walks over segments: takes bytes and reports events.
 
+use crate::hole::{Hole, Holes};
 use crate::log::{UNIT_BYTES_MAX, check_unit};
 use crate::seam::{BLOCK_BYTES, SegmentFile};
+use crate::state::snapshot::{self, Item};
 use ringmq_schema::record::{self, Kind, Prefix, RecordRef, UNIT_HEADER_BYTES, UnitHeader};
 use ringmq_schema::zerocopy::FromBytes;
 use std::ops::ControlFlow;
@@ -87,6 +89,17 @@ pub enum Event<'a> {
         /// End of the segment.
         to: u64,
     },
+}
+
+/// A valid unit, or a block at which none begins.
+#[derive(Debug, Clone, Copy)]
+pub struct LogPiece<'a> {
+    /// The header, if it is a unit.
+    pub header: Option<UnitHeader>,
+    /// Empty for a block of zeros, and for one that cannot be read.
+    pub bytes: &'a [u8],
+    /// Where the next piece begins.
+    pub next: u64,
 }
 
 /// What was found at a position.
@@ -187,6 +200,45 @@ impl Walk {
         ControlFlow::Continue(())
     }
 
+    /// Reads the piece at `at`, in a segment that ends at `end`. Adds the holes that a unit records to
+    /// `holes`.
+    pub fn piece(
+        &mut self,
+        at: u64,
+        end: u64,
+        read: &mut Read<'_>,
+        holes: &mut Holes,
+    ) -> LogPiece<'_> {
+        let next = end.min(at.saturating_add(BLOCK_BYTES as u64));
+        let header = match self.look(at, end, read) {
+            Look::Unit(header) => header,
+            Look::Nothing { zeros: true, .. } => {
+                return LogPiece { header: None, bytes: &[], next };
+            }
+            _ => {
+                let bytes = self.get(at, next - at, end, read).unwrap_or_default();
+                return LogPiece { header: None, bytes, next };
+            }
+        };
+        let bytes = u64::from(header.unit_bytes.get());
+        let is_last = self.contents(at, bytes, end, &mut |event| {
+            let Event::Record { record, .. } = event else { return ControlFlow::Continue(()) };
+            if record.header.prefix.kind == Kind::Hole as u8 {
+                Hole::read(record.payload).into_iter().for_each(|hole| holes.insert(hole));
+            } else if record.header.prefix.kind == Kind::Snapshot as u8 {
+                // Recovery refuses a slice that does not parse.
+                let _ = snapshot::read(record.payload, |item| {
+                    if let Item::Hole(hole) = item {
+                        holes.insert(hole);
+                    }
+                });
+            }
+            ControlFlow::Continue(())
+        });
+        let next = if is_last == ControlFlow::Continue(true) { end } else { at + bytes };
+        LogPiece { header: Some(header), bytes: self.held(at, bytes), next }
+    }
+
     /// What begins at `at`. A whole unit is in the window afterwards.
     fn look(&mut self, at: u64, end: u64, read: &mut Read<'_>) -> Look {
         let nothing = |what| Look::Nothing { what, zeros: false };
@@ -195,7 +247,7 @@ impl Walk {
             return nothing("it cannot be read from the disk");
         };
         let Some(&header) = UnitHeader::read(block) else {
-            let zeros = block.iter().all(|&byte| byte == 0);
+            let zeros = [0; BLOCK_BYTES].starts_with(block);
             let what =
                 if zeros { "there are zeros instead of a unit" } else { "no unit begins here" };
             return Look::Nothing { what, zeros };
