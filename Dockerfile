@@ -8,6 +8,8 @@ RUN cargo build --locked --profile dist -p ringmq-cli -p ringmq-broker -p ringmq
 
 FROM debian:bookworm-slim
 COPY --from=build /src/target/dist/ringmq /src/target/dist/ringmq-broker /src/target/dist/ringmq-namesrv /src/target/dist/ringmq-gateway /usr/local/bin/
+# For backups to S3.
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 # A number, so that Kubernetes sees that it is not root.
 RUN install -d -o 10001 -g 10001 /data
 USER 10001:10001

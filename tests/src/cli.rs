@@ -15,13 +15,19 @@ pub struct Ran {
     pub err: String,
 }
 
+impl Ran {
+    /// Runs a command to its end.
+    pub fn of(command: &mut Command) -> Ran {
+        let output = command.output().expect("the program is there");
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        Ran { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+    }
+}
+
 /// Runs a command whose arguments are separated by spaces.
 pub fn ringmq(namesrv: &str, line: &str) -> Ran {
     let mut command = Command::new(binary("ringmq"));
-    let output = command.args(["--namesrv", namesrv]).args(line.split(' ')).output();
-    let output = output.expect("the program is there");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    Ran { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+    Ran::of(command.args(["--namesrv", namesrv]).args(line.split(' ')))
 }
 
 /// The JSON of a command that succeeds.

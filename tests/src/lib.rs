@@ -4,6 +4,7 @@
 //! the broker cannot hide behind the same fault in its judge.
 
 pub mod amqp;
+pub mod backup;
 pub mod browser;
 pub mod certificates;
 pub mod chaos;

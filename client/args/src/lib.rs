@@ -46,7 +46,9 @@ pub use dlq::{Chosen, DlqVerb, Export, Show};
 pub use function::{FunctionSource, FunctionTest, FunctionVerb, Language};
 pub use group::{Change, Consumption, GroupVerb, Orderly, Pop, Reset};
 #[cfg(target_os = "linux")]
-pub use log::{Copy, Dump, LogTrash, LogVerb, MoveShard, SalvageShards, Truncated, TruncatedKind};
+pub use log::{
+    Copy, Dump, LogTrash, LogVerb, MoveShard, SalvageShards, StoreAccess, Truncated, TruncatedKind,
+};
 pub use message::{Find, Get, MessageVerb, Print};
 #[cfg(target_os = "linux")]
 pub use mirror::{Mirror, MirrorStep, MirrorVerb};
@@ -433,6 +435,8 @@ pub enum SystemdUnit {
     Gateway,
     /// ringmq dashboard
     Dashboard,
+    /// ringmq log copy --every
+    Backup,
 }
 
 /// `generate certificates`.

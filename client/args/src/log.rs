@@ -1,6 +1,8 @@
 //! `log`.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -9,17 +11,23 @@ use crate::values::{self, Place};
 /// `log`.
 #[derive(Debug, Subcommand)]
 pub enum LogVerb {
-    /// Show what each segment holds
+    /// Show what each segment holds, or the restore points of a backup
     Inspect {
-        /// A broker's data directory, or one shard's folder in it
+        /// A broker's data directory, one shard's folder in it, or the URL of a backup
         dir: PathBuf,
+        /// For a URL.
+        #[command(flatten)]
+        access: StoreAccess,
     },
     /// Verify all checksums; exits with 1 if durable data is corrupt
     Verify {
-        /// A broker's data directory, or one shard's folder in it
+        /// A broker's data directory, one shard's folder in it, or the URL of a backup
         dir: PathBuf,
+        /// For a URL.
+        #[command(flatten)]
+        access: StoreAccess,
     },
-    /// Back up and verify a broker's data directory, even while the broker is running
+    /// Back up a broker's data directory, even while the broker is running, or restore it
     Copy(Copy),
     /// Move a shard of a stopped broker to a directory on another disk
     Move(MoveShard),
@@ -92,10 +100,50 @@ pub enum TruncatedKind {
 /// `log copy`.
 #[derive(Debug, Args)]
 pub struct Copy {
-    /// A broker's data directory
+    /// A broker's data directory, or the URL of a backup to restore
     pub from: PathBuf,
-    /// Destination directory; must be new or empty
+    /// A new or empty directory, or the URL of an incremental backup: `s3://BUCKET/PREFIX` or `file:///DIR`
     pub to: PathBuf,
+    /// Keep running, and make a restore point at this interval
+    #[arg(long, value_parser = values::duration, value_name = "TIME")]
+    pub every: Option<Duration>,
+    /// Delete the restore points that are older than this; without it, none is deleted
+    #[arg(long, value_parser = duration_with_unit, value_name = "TIME")]
+    pub keep: Option<Duration>,
+    /// Continue a backup that was made on another host, or of another or a longer log
+    #[arg(long)]
+    pub take_over: bool,
+    /// Restore the newest point at or before this time: -10m or 2026-01-31T12:00:00Z
+    #[arg(long, value_parser = values::time, allow_hyphen_values = true, value_name = "TIME")]
+    pub at: Option<Place>,
+    /// Restore for the replica with this ID, instead of the one that was backed up
+    #[arg(long, value_name = "N")]
+    pub broker_id: Option<u32>,
+    /// Serve /metrics, /healthz and /readyz at this address
+    #[arg(long, value_name = "HOST:PORT", requires = "every")]
+    pub http_listen: Option<SocketAddr>,
+    /// File with a bearer token that /metrics requires
+    #[arg(long, value_name = "FILE", requires = "http_listen")]
+    pub metrics_token_file: Option<PathBuf>,
+    /// For a URL.
+    #[command(flatten)]
+    pub access: StoreAccess,
+}
+
+/// A bare number may be meant as days or points, and would delete nearly all of them.
+fn duration_with_unit(text: &str) -> Result<Duration, String> {
+    match text.trim().parse::<f64>() {
+        Ok(_) => Err("expected a time with its unit, as in 24h or 7d".to_owned()),
+        Err(_) => values::duration(text),
+    }
+}
+
+/// How a command authenticates at an object store.
+#[derive(Debug, Args)]
+pub struct StoreAccess {
+    /// Without AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, use the role of this host or pod for S3
+    #[arg(long)]
+    pub instance_credentials: bool,
 }
 
 /// `log move`.

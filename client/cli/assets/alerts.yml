@@ -28,7 +28,7 @@ groups:
       - alert: RingmqSilent
         expr: |-
           up == 0 and on (job, instance)
-            last_over_time({__name__=~"ringmq_connections|ringmq_namesrv_connections|ringmq_gateway_connections"}[1d])
+            last_over_time({__name__=~"ringmq_connections|ringmq_namesrv_connections|ringmq_gateway_connections|ringmq_backup_age_seconds"}[1d])
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -126,6 +126,13 @@ groups:
         annotations:
           summary: The clock of {{ $labels.instance }} jumped ahead by {{ $value | humanizeDuration }}.
           manual: docs/runbook.md#ringmqclock
+      - alert: RingmqBackupOld
+        expr: ringmq_backup_age_seconds > 3 * ringmq_backup_interval_seconds
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The backup at {{ $labels.instance }} has no recent restore point.
+          manual: docs/runbook.md#ringmqbackupold
       - alert: RingmqFault
         expr: sum by (instance) (increase(ringmq_stalled_fetches_total[10m])) > 0
         labels: {severity: warning}

@@ -21,6 +21,13 @@ impl Step {
             | Step::Wait { .. }
             | Step::Send(_)
             | Step::Consume { .. } => return Vec::new(),
+            // Incremental, also across restores and salvages.
+            Step::Backup(broker) if setup.shards.iter().sum::<u16>().is_multiple_of(2) => {
+                return vec![
+                    format!("log copy {broker} file://./{broker}-store --keep 0s --take-over"),
+                    format!("log copy file://./{broker}-store {broker}-backup"),
+                ];
+            }
             Step::Backup(broker) => format!("log copy {broker} {broker}-backup"),
             Step::MoveShard(broker) => format!("log move {broker} --shard 0 --to $DISK"),
             Step::Salvage { broker, .. } => format!("log salvage {broker} --accept-loss"),

@@ -172,6 +172,11 @@ impl ProcessDriver {
             Step::Grow(_) | Step::Finalize | Step::EmptyTrash(_) | Step::DeleteOffsets { .. }
         );
         let released = self.servers.setup.released_client && self.commands % 2 == 1 && !is_new;
+        if matches!(step, Step::Backup(_)) {
+            for line in lines.drain(..) {
+                RunningCommand::start(&self.servers, &line, false).finish()?;
+            }
+        }
         let running: Vec<_> =
             lines.iter().map(|it| RunningCommand::start(&self.servers, it, released)).collect();
         let results: Vec<_> = running.into_iter().map(RunningCommand::finish).collect();

@@ -21,7 +21,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
-pub use traffic::Traffic;
+pub use traffic::{Traffic, sighting};
 
 /// Later rounds meet what earlier ones left behind. With more of them, replays would take long.
 pub const ROUNDS_PER_SEED: u64 = 3;

@@ -57,7 +57,7 @@ impl Traffic {
     }
 
     /// The acknowledged messages that are due, and with `all` those that will be within seconds.
-    pub(super) fn owed(&self, all: bool) -> ByKind<BTreeSet<u64>> {
+    pub fn owed(&self, all: bool) -> ByKind<BTreeSet<u64>> {
         let until_ms = now_ms() + if all { DAY_MS / 2 } else { 0 };
         self.ledger().acknowledged.each_ref().map(|messages| {
             messages.iter().filter(|(_, due_ms)| **due_ms <= until_ms).map(|(n, _)| *n).collect()
@@ -179,7 +179,7 @@ async fn send(producer: Producer, kind: Kind, number: u64) -> Option<u64> {
 }
 
 /// A message that is seen at this moment. Its body has its number and its delivery time.
-pub(super) fn sighting(record: &Record) -> Sighting {
+pub fn sighting(record: &Record) -> Sighting {
     let body = String::from_utf8_lossy(record.body());
     let mut words = body.split_whitespace().map(str::parse::<u64>);
     let (Some(Ok(number)), Some(Ok(due_ms))) = (words.next(), words.next()) else {

@@ -1,6 +1,7 @@
 //! The alerts for Prometheus, with its own tool.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
+use ringmq_tests::cli::Ran;
 use ringmq_tests::remoting::gateway;
 use ringmq_tests::server::{BrokerOptions, Process, binary};
 use ringmq_tests::wait::eventually_ok;
@@ -31,6 +32,10 @@ fn alerts_use_the_metrics_that_servers_have() {
     options.namesrv = vec![names.address()];
     let broker = options.start();
     let gateway = gateway(&names.address().to_string(), &["--http-listen=127.0.0.1:0"]);
+    let mut backup = Command::new(binary("ringmq"));
+    backup.current_dir(&folder).args(["log", "copy", "broker", "file://./store", "--every=1h"]);
+    backup.arg("--http-listen=127.0.0.1:0");
+    let backup = Process::spawn("backup", backup).unwrap();
     let rules =
         Command::new(binary("ringmq")).args(["generate", "prometheus-rules"]).output().unwrap();
     let rules = String::from_utf8(rules.stdout).unwrap();
@@ -40,6 +45,9 @@ fn alerts_use_the_metrics_that_servers_have() {
     assert!(metrics.len() >= 14, "{metrics:?}");
     eventually_ok("all metrics are there", || {
         let text = [&broker, &names, &gateway].map(|server| server.http("/metrics").1).concat();
+        let log = backup.log();
+        let url = log.lines().find_map(|line| line.strip_prefix("metrics at ")).ok_or("no port")?;
+        let text = text + &Ran::of(Command::new("curl").args(["--noproxy", "*", url])).out;
         // Some have no sample before there are groups.
         let missing = |metric: &&&str| !text.contains(&format!("# TYPE {metric} "));
         metrics.iter().find(missing).map_or(Ok(()), |missing| Err((*missing).to_owned()))

@@ -232,3 +232,17 @@ tests:
             exp_annotations:
               summary: "g cannot be scraped: it is down or unreachable."
               manual: docs/runbook.md#ringmqsilent
+  - interval: 1m
+    input_series:
+      - {series: 'ringmq_backup_age_seconds{instance="b"}', values: '0+60x12 30x5'}
+      - {series: 'ringmq_backup_interval_seconds{instance="b"}', values: '60x18'}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: RingmqBackupOld}
+      - eval_time: 11m
+        alertname: RingmqBackupOld
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b}
+            exp_annotations:
+              summary: "The backup at b has no recent restore point."
+              manual: docs/runbook.md#ringmqbackupold
+      - {eval_time: 15m, alertname: RingmqBackupOld}

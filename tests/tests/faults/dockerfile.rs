@@ -90,6 +90,10 @@ impl Image {
         let [from, programs @ .., folder] = words else { panic!("{words:?}") };
         assert_eq!(from, "--from=build");
         for program in programs {
+            if program.starts_with("/etc/ssl/") {
+                self.put(Path::new(program), program);
+                continue;
+            }
             let name = program.strip_prefix("/src/target/dist/").unwrap();
             let built = binary(name);
             self.put(&built, &format!("{folder}{name}"));

@@ -10,6 +10,7 @@ mod disk_watermark;
 mod dockerfile;
 mod hosts;
 mod kubernetes;
+mod lost_site;
 mod manual;
 mod network;
 mod packages;

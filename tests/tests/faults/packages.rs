@@ -26,6 +26,7 @@ fn systemd_takes_the_units() {
         ("namesrv", "ringmq-namesrv"),
         ("gateway", "ringmq-gateway"),
         ("dashboard", "ringmq"),
+        ("backup", "ringmq"),
     ];
     for (server, program) in units {
         let unit = run(binary("ringmq").to_str().unwrap(), "", &["generate", "systemd", server]);
@@ -49,7 +50,7 @@ chroot "$1/root" sh -ec '
   dpkg -i /ringmq.deb
   getent passwd ringmq
   for server in broker namesrv gateway; do ringmq-$server --config /etc/ringmq/$server.toml --print-config; done
-  for server in broker namesrv gateway dashboard; do test -e /usr/lib/systemd/system/ringmq-$server.service; done
+  for server in broker namesrv gateway dashboard backup; do test -e /usr/lib/systemd/system/ringmq-$server.service; done
   test -e /etc/ringmq/dashboard.env
   dpkg -P ringmq
   test ! -e /usr/bin/ringmq && test ! -e /etc/ringmq'

@@ -3,8 +3,10 @@
 mod backup;
 mod cores;
 mod corrupt_files;
+mod fake_s3;
 mod kill_nine;
 mod lost_files;
+mod object_store;
 mod readable_offsets;
 mod retention;
 mod salvage;

@@ -33,3 +33,15 @@ pub fn topic_in(record: &RecordRef<'_>) -> Option<(u32, String)> {
         _ => None,
     }
 }
+
+/// The ids and targets of the moves that have given a queue away, according to a record of its topic.
+pub fn switched_moves_in(record: &RecordRef<'_>) -> Vec<(u64, String)> {
+    let payload = (record.header.prefix.kind == Kind::Topic as u8).then_some(record.payload);
+    let Some(Change::Topic { settings, .. }) = payload.and_then(read_change).map(|it| it.change)
+    else {
+        return Vec::new();
+    };
+    let moves = settings.moves.iter().flat_map(|moves| &moves.list);
+    let switched = moves.filter(|it| it.is_outgoing() && !it.is_undecided());
+    switched.map(|it| (it.id, it.peer.to_string())).collect()
+}

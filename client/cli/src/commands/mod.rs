@@ -14,6 +14,8 @@ mod import;
 #[cfg(target_os = "linux")]
 mod log;
 #[cfg(target_os = "linux")]
+mod metrics_port;
+#[cfg(target_os = "linux")]
 mod mirror;
 #[cfg(target_os = "linux")]
 pub(crate) mod server;

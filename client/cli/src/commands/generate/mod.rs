@@ -44,6 +44,7 @@ fn unit_file(unit: SystemdUnit) -> &'static str {
         SystemdUnit::Broker => include_str!("../../../assets/systemd/ringmq-broker.service"),
         SystemdUnit::Namesrv => include_str!("../../../assets/systemd/ringmq-namesrv.service"),
         SystemdUnit::Gateway => include_str!("../../../assets/systemd/ringmq-gateway.service"),
+        SystemdUnit::Backup => include_str!("../../../assets/systemd/ringmq-backup.service"),
         SystemdUnit::Dashboard => include_str!("../../../assets/systemd/ringmq-dashboard.service"),
     }
 }

@@ -14,7 +14,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use ringmq_args::{Copy, Global};
@@ -42,13 +42,9 @@ pub(super) fn run(args: &Copy, global: &Global) -> Result<(), Failure> {
             "mount its disk, or give it up with `ringmq log salvage`",
         ));
     }
-    prepare(&args.from, &args.to)?;
+    let is_new = prepare(&args.from, &args.to)?;
     let begun = Instant::now();
-    let copied = copy(&from, args, global).inspect_err(|_| {
-        // The directory was empty before. If this fails, a broker and the next copy refuse what is
-        // left.
-        let _ = fs::remove_dir_all(&args.to);
-    })?;
+    let copied = copy(&from, args, global).inspect_err(|_| discard(&args.to, is_new))?;
     let segments = copied.iter().flat_map(|shard| &shard.report.segments);
     let total = segments.map(|segment| segment.bytes).sum();
     verify::report("copy", from.in_use, total, &copied, begun.elapsed(), global)?;
@@ -58,23 +54,46 @@ pub(super) fn run(args: &Copy, global: &Global) -> Result<(), Failure> {
     scan::verdict(&copied)
 }
 
-/// Creates the new directory. It must be empty and outside of the original.
-fn prepare(from: &Path, to: &Path) -> Result<(), Failure> {
-    let refuse = |why: &str| {
-        Failure::usage(format!("{} {why}", to.display()), "name a new directory for the copy")
-    };
+/// Creates the new directory. It must be empty and outside of the original. Returns false if it existed.
+pub(super) fn prepare(from: &Path, to: &Path) -> Result<bool, Failure> {
+    check_outside(from, to)?;
+    let is_new = !to.exists();
+    fs::create_dir_all(to).map_err(|error| cannot_write(to, &error))?;
+    if !entries(to)?.is_empty() {
+        return Err(refuse(to, "is not empty"));
+    }
+    Ok(is_new)
+}
+
+pub(super) fn check_outside(from: &Path, to: &Path) -> Result<(), Failure> {
     let absolute = std::path::absolute(to)?;
     let parent = absolute.ancestors().find_map(|path| fs::canonicalize(path).ok());
     if parent
         .is_some_and(|parent| fs::canonicalize(from).is_ok_and(|from| parent.starts_with(from)))
     {
-        return Err(refuse("is inside the directory that is copied"));
-    }
-    fs::create_dir_all(to).map_err(|error| cannot_write(to, &error))?;
-    if fs::read_dir(to)?.next().is_some() {
-        return Err(refuse("is not empty"));
+        return Err(refuse(to, "is inside the directory that is copied"));
     }
     Ok(())
+}
+
+fn refuse(to: &Path, why: &str) -> Failure {
+    Failure::usage(format!("{} {why}", to.display()), "name a new directory for the copy")
+}
+
+/// What a directory has, besides what a new file system has.
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let paths = fs::read_dir(dir)?.map(|entry| entry.map(|entry| entry.path()));
+    paths.filter(|path| !path.as_ref().is_ok_and(|path| path.ends_with("lost+found"))).collect()
+}
+
+/// Removes an incomplete copy. If this fails, a broker and the next copy refuse what is left.
+pub(super) fn discard(to: &Path, is_new: bool) {
+    for path in entries(to).unwrap_or_default() {
+        let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+    }
+    if is_new {
+        let _ = fs::remove_dir(to);
+    }
 }
 
 fn copy(from: &Directory, args: &Copy, global: &Global) -> Result<Vec<Scanned>, Failure> {
@@ -102,6 +121,11 @@ fn copy(from: &Directory, args: &Copy, global: &Global) -> Result<Vec<Scanned>, 
 
 fn copy_file(name: &str, from: &Path, to: &Path) -> Result<(), Failure> {
     let text = fs::read(from.join(name)).map_err(|error| failure(from, &error))?;
+    write_file(name, &text, to)
+}
+
+/// Writes a file durably, after all else in its directory.
+pub(super) fn write_file(name: &str, text: &[u8], to: &Path) -> Result<(), Failure> {
     let new = to.join(format!("{name}.new"));
     let write = || -> io::Result<()> {
         sync(to)?;

@@ -96,6 +96,10 @@ impl Directory {
         let folder = ShardFolder::open(path, shard.unwrap_or(0), None)?;
         if shard.is_none() && folder.segments.is_empty() {
             let message = format!("{} has neither {IDENTITY} nor segments", path.display());
+            if path.join("points").is_dir() {
+                let advice = format!("name a backup by its URL: file://{}", path.display());
+                return Err(Failure::not_found(message, advice));
+            }
             return Err(Failure::not_found(message, ADVICE));
         }
         let Some(parent) = path.parent() else {

@@ -29,14 +29,24 @@ pub(super) fn directory(
     check: Check,
     global: &Global,
 ) -> Result<Vec<Scanned>, Failure> {
+    directory_with(directory, check, global, &mut |_| {})
+}
+
+/// The same, and shows each event to `visit`.
+pub(super) fn directory_with(
+    directory: &Directory,
+    check: Check,
+    global: &Global,
+    visit: &mut dyn FnMut(&Event<'_>),
+) -> Result<Vec<Scanned>, Failure> {
     let bar = bar(directory.bytes(), global.quiet);
     let mut all = Vec::new();
     for folder in &directory.shards {
-        let mut scanned = shard(folder, directory.in_use, check, &bar)?;
+        let mut scanned = shard(folder, directory.in_use, check, &bar, visit)?;
         if directory.in_use && scanned.report.is_damaged() {
             // A unit that was read while it was written looks damaged, and so does a segment that
             // was retired meanwhile. Real damage is still there at the second reading.
-            let again = shard(&folder.look_again()?, true, check, &bar)?;
+            let again = shard(&folder.look_again()?, true, check, &bar, visit)?;
             let stays = |loss: &Loss| {
                 loss.verdict == Verdict::TornTail
                     || again.report.losses.iter().any(|other| other.damage.from == loss.damage.from)
@@ -54,6 +64,7 @@ fn shard(
     in_use: bool,
     check: Check,
     bar: &ProgressBar,
+    visit: &mut dyn FnMut(&Event<'_>),
 ) -> Result<Scanned, Failure> {
     let mut walk = Walk::new(folder.log, check);
     let mut survey = Survey::default();
@@ -63,6 +74,7 @@ fn shard(
         for (file, path) in &segments {
             let walked = segment(&mut walk, *file, path, &folder.staged, bar, &mut |event| {
                 survey.take(&event);
+                visit(&event);
                 ControlFlow::Continue(())
             });
             match walked {

@@ -31,6 +31,7 @@ use super::segment_reader::SegmentReader;
 
 /// Blocks of this many zeros are left out of the copy's files.
 const ZEROS: usize = 64 << 10;
+static ZERO_BLOCK: [u8; ZEROS] = [0; ZEROS];
 /// Number of times that the end of a log is read while units in it are not whole. A write takes
 /// milliseconds.
 const TRIES: u32 = 10;
@@ -281,7 +282,7 @@ fn is_still(file: &File, path: &Path) -> bool {
 
 /// Removes everything after the end of the log from its last segment, and reserves the space for
 /// later writes.
-fn cut(path: &Path, end: u64, bytes: u64) -> io::Result<()> {
+pub(super) fn cut(path: &Path, end: u64, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     let end = end.min(bytes);
     file.set_len(end)?;
@@ -311,7 +312,7 @@ impl Target {
     pub(super) fn write(&mut self, at: u64, bytes: &[u8]) -> io::Result<()> {
         for (part, at) in bytes.chunks(ZEROS).zip((at..).step_by(ZEROS)) {
             // Beyond the last write the file reads as zeros and needs no disk space.
-            if at >= self.end && part.iter().all(|byte| *byte == 0) {
+            if at >= self.end && ZERO_BLOCK.starts_with(part) {
                 continue;
             }
             self.file.write_all_at(part, at)?;

@@ -9,7 +9,6 @@ use ringmq_args::{Global, MirrorVerb};
 use ringmq_commands::connect;
 use ringmq_commands::password;
 use ringmq_gateway_mirror::{Board, Mirror, Progress, Source};
-use ringmq_service::MetricsToken;
 use ringmq_terminal::failure::Failure;
 use ringmq_terminal::interrupt::Interrupt;
 use ringmq_terminal::output::{self, Column};
@@ -53,7 +52,8 @@ pub(super) async fn run(args: &ringmq_args::Mirror, global: &Global) -> Result<(
     let mirror = options(args, args.from.as_deref().unwrap_or_default())?;
     let (mut interrupt, board) = (Interrupt::listen()?, Arc::new(Board::default()));
     let client = connect(global).await?;
-    serve_metrics(args, &board).await?;
+    let token_file = args.metrics_token_file.as_deref();
+    super::metrics_port::serve(args.http_listen, token_file, Arc::clone(&board) as _).await?;
     let ended = tokio::select! {
         ended = mirror.run(&client, &board) => ended,
         () = report(&board), if !global.quiet => Ok(()),
@@ -109,25 +109,6 @@ fn options(args: &ringmq_args::Mirror, from: &str) -> Result<Mirror, Failure> {
         max_outage: args.max_outage.or(args.until_end.then_some(OUTAGE)),
         idle_group: args.idle_group,
     })
-}
-
-async fn serve_metrics(args: &ringmq_args::Mirror, board: &Arc<Board>) -> Result<(), Failure> {
-    let Some(address) = args.http_listen else { return Ok(()) };
-    let token = MetricsToken::read(args.metrics_token_file.as_deref());
-    let token =
-        token.map_err(|error| Failure::usage(error.to_string(), "check --metrics-token-file"))?;
-    let failed = |error| {
-        Failure::new(format!("cannot listen at {address}: {error}"), "choose another --http-listen")
-    };
-    let listener = tokio::net::TcpListener::bind(address).await.map_err(failed)?;
-    eprintln!("metrics at http://{}/metrics", listener.local_addr().map_err(failed)?);
-    if token.is_none() && !address.ip().is_loopback() {
-        eprintln!(
-            "warning: anyone who can reach {address} can read the metrics: use --metrics-token-file"
-        );
-    }
-    tokio::spawn(ringmq_service::http::serve(listener, None, token, Arc::clone(board) as _));
-    Ok(())
 }
 
 /// Prints the progress of the topics that have changed. It never returns.

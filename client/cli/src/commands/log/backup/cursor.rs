@@ -1,0 +1,99 @@
+//! Reads a segment that its broker may be writing.
+//!
+//! Reads bypass the page cache: the broker's direct writes would have to evict each page first.
+
+use std::io;
+use std::ops::Range;
+
+use ringmq_broker::file_names::file_name;
+use ringmq_core::hole::Holes;
+use ringmq_core::offline::{Check, Log, LogPiece, Walk};
+use ringmq_core::{BLOCK_BYTES, SegmentFile};
+use ringmq_schema::record::UnitHeader;
+use ringmq_terminal::failure::Failure;
+
+use super::super::directory::{ShardFolder, failure};
+use super::super::segment_reader::SegmentReader;
+
+pub(super) struct SegmentCursor {
+    file: DirectFile,
+    walk: Walk,
+    end: u64,
+}
+
+struct DirectFile {
+    reader: SegmentReader,
+    buffer: Vec<u8>,
+}
+
+impl SegmentCursor {
+    /// `None`: the broker has removed the segment.
+    pub(super) fn open(
+        folder: &ShardFolder,
+        segment: SegmentFile,
+    ) -> Result<Option<SegmentCursor>, Failure> {
+        let path = folder.path.join(file_name(segment.base));
+        let reader = match SegmentReader::open(&path, segment.base, &folder.staged) {
+            Ok(reader) => reader,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(failure(&path, &error)),
+        };
+        // Not every file system has direct I/O.
+        let _ = rustix::fs::fcntl_setfl(&reader.file, rustix::fs::OFlags::DIRECT);
+        Ok(Some(SegmentCursor {
+            file: DirectFile { reader, buffer: Vec::new() },
+            walk: Walk::new(folder.log, Check::Everything),
+            end: range_of(segment).end,
+        }))
+    }
+
+    pub(super) fn piece(&mut self, position: u64, holes: &mut Holes) -> LogPiece<'_> {
+        self.walk.piece(position, self.end, &mut |at, out| self.file.read(at, out), holes)
+    }
+
+    /// Forgets what was read ahead.
+    pub(super) fn refresh(&mut self) {
+        self.walk = Walk::new(self.walk.log(), Check::Everything);
+    }
+
+    /// The header of the first valid unit in a range that `is_wanted`.
+    pub(super) fn find_unit(
+        &mut self,
+        mut range: Range<u64>,
+        is_wanted: impl Fn(&UnitHeader) -> bool,
+    ) -> Option<UnitHeader> {
+        while range.start < range.end.min(self.end) {
+            let piece = self.piece(range.start, &mut Holes::default());
+            if piece.header.as_ref().is_some_and(&is_wanted) {
+                return piece.header;
+            }
+            range.start = piece.next;
+        }
+        None
+    }
+
+    /// Reads only the header of the unit at a position.
+    pub(super) fn header(&mut self, position: u64) -> Option<UnitHeader> {
+        let mut block = [0; BLOCK_BYTES];
+        let is_read = self.file.read(position, &mut block);
+        let header = *UnitHeader::read(&block).filter(|_| is_read)?;
+        let log = Log { id: header.log_id.get(), shard: header.shard.get() };
+        (header.position.get() == position && Some(log) == self.walk.log()).then_some(header)
+    }
+}
+
+impl DirectFile {
+    fn read(&mut self, position: u64, out: &mut [u8]) -> bool {
+        if self.buffer.len() < out.len() + BLOCK_BYTES {
+            self.buffer = vec![0; out.len() + BLOCK_BYTES];
+        }
+        let start = self.buffer.as_ptr().align_offset(BLOCK_BYTES);
+        let aligned = &mut self.buffer[start..][..out.len()];
+        self.reader.read(position, aligned).map(|()| out.copy_from_slice(aligned)).is_ok()
+    }
+}
+
+/// The positions of a segment. The end saturates, because a file's name may have any number.
+pub(super) fn range_of(segment: SegmentFile) -> Range<u64> {
+    segment.base..segment.base.saturating_add(segment.bytes)
+}

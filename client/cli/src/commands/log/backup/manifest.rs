@@ -1,0 +1,240 @@
+//! The format of a backup.
+//!
+//! ```text
+//! points/ROUND-TIME-SHA256   a restore point, as JSON: its writer, and the pages of its manifest
+//! data/ROUND-SHA256          a chunk of a log, or a page of a manifest's JSON
+//! ```
+//!
+//! Invariants:
+//! - an object never changes, and is verified against its name whenever it is read;
+//! - a point uses only objects of its own round and of the point before it. So what is older than a
+//!   point, and unused by it, is unused by all later ones.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use ringmq_core::hole::{Hole, Holes};
+use ringmq_schema::checksum::crc32;
+use ringmq_terminal::failure::Failure;
+use serde::{Deserialize, Serialize};
+
+use super::super::directory::Identity;
+use super::store::{REQUESTS_MAX, Request, Store};
+
+pub(super) const FORMAT: u32 = 1;
+pub(super) const POINTS: &str = "points";
+pub(super) const DATA: &str = "data";
+/// A page has this many JSON objects on average.
+const PAGE_ENTRIES: u32 = 64;
+
+/// The name of a restore point, and what it says.
+#[derive(Debug, Clone)]
+pub(super) struct PointName {
+    pub(super) name: String,
+    pub(super) round: u64,
+    /// Nothing in the point is newer.
+    pub(super) time_ms: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct RestorePoint {
+    pub(super) format: u32,
+    pub(super) host: String,
+    pub(super) identity: Identity,
+    /// The point has all that the data directory had at this time.
+    pub(super) begun_ms: u64,
+    pub(super) pages: Vec<String>,
+}
+
+/// A data directory.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Manifest {
+    /// The small files, by name.
+    pub(super) files: BTreeMap<String, String>,
+    pub(super) shards: Vec<ShardManifest>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct ShardManifest {
+    /// By base.
+    pub(super) segments: BTreeMap<u64, SegmentEntry>,
+    /// By position. Between them are zeros.
+    pub(super) chunks: BTreeMap<u64, Chunk>,
+    /// First positions and ends of the durable ranges that have neither valid units nor a hole.
+    pub(super) corrupt: BTreeMap<u64, u64>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct SegmentEntry {
+    pub(super) bytes: u64,
+    /// First positions and lengths. A chunk may be older than a hole in it.
+    pub(super) holes: Vec<(u64, u64)>,
+}
+
+/// Adjacent bytes of one segment.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Chunk {
+    /// `None`: the chunk ends in a corrupt range.
+    pub(super) last_unit: Option<UnitMark>,
+    pub(super) bytes: u64,
+    pub(super) object: String,
+}
+
+/// Identifies a write unit. Two logs that have the same one are equal up to it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct UnitMark {
+    pub(super) position: u64,
+    pub(super) epoch: u32,
+    pub(super) epoch_id: u64,
+    /// The snapshot that the unit names.
+    pub(super) snapshot: u64,
+    /// Where the log continues.
+    pub(super) next: u64,
+}
+
+/// Why a restore point cannot be read.
+pub(super) enum ReadError {
+    BadObject { name: String, state: &'static str },
+    Other(Failure),
+}
+
+impl From<Failure> for ReadError {
+    fn from(failure: Failure) -> ReadError {
+        ReadError::Other(failure)
+    }
+}
+
+impl PointName {
+    pub(super) fn new(round: u64, time_ms: u64, content: &[u8]) -> PointName {
+        let name = format!("{POINTS}/{round:010}-{time_ms}-{}", sha256(content));
+        PointName { name, round, time_ms }
+    }
+
+    /// All points or those after one, the oldest first.
+    pub(super) fn list(store: &Store, after: Option<&str>) -> Result<Vec<PointName>, Failure> {
+        let parse = |name: String| {
+            let time_ms = name.split('-').nth(1)?.parse().ok()?;
+            Some(PointName { round: round_of(&name)?, time_ms, name })
+        };
+        Ok(store.list(POINTS, after)?.into_keys().filter_map(parse).collect())
+    }
+
+    pub(super) fn read(&self, store: &Store) -> Result<RestorePoint, ReadError> {
+        let content = concatenate(store, std::slice::from_ref(&self.name))?;
+        let point = serde_json::from_slice::<RestorePoint>(&content).ok();
+        Ok(point.filter(|point| point.format == FORMAT).ok_or_else(|| unknown_format(store))?)
+    }
+
+    pub(super) fn read_with_manifest(
+        &self,
+        store: &Store,
+    ) -> Result<(RestorePoint, Manifest), ReadError> {
+        let point = self.read(store)?;
+        let manifest = serde_json::from_slice(&concatenate(store, &point.pages)?).ok();
+        Ok((point, manifest.filter(Manifest::is_valid).ok_or_else(|| unknown_format(store))?))
+    }
+}
+
+impl Manifest {
+    pub(super) fn chunks(&self) -> impl Iterator<Item = &Chunk> {
+        self.shards.iter().flat_map(|shard| shard.chunks.values())
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.chunks().map(|chunk| chunk.bytes).sum()
+    }
+
+    /// Splits the JSON at places that depend on the content, so that a round changes only few pages.
+    pub(super) fn pages(&self) -> Vec<Vec<u8>> {
+        let json = serde_json::to_vec(self).expect("its keys are numbers and strings");
+        let entries: Vec<&[u8]> = json.split_inclusive(|byte| *byte == b'}').collect();
+        let pages = entries.split_inclusive(|entry| crc32(entry).is_multiple_of(PAGE_ENTRIES));
+        pages.map(|page| page.concat()).collect()
+    }
+
+    /// Whether each chunk and hole is within one segment.
+    fn is_valid(&self) -> bool {
+        self.shards.iter().all(|shard| {
+            let segments = shard.segments.iter().map(|(base, it)| (*base, it.bytes));
+            let chunks = shard.chunks.iter().map(|(position, it)| (*position, it.bytes));
+            let holes = shard.segments.values().flat_map(|it| it.holes.iter().copied());
+            segments.chain(chunks).chain(holes).all(|(position, bytes)| {
+                let segment = shard.segments.range(..=position).next_back();
+                let both = segment.zip(position.checked_add(bytes));
+                both.is_some_and(|((base, segment), end)| end - base <= segment.bytes)
+            })
+        })
+    }
+}
+
+impl ShardManifest {
+    pub(super) fn last_unit(&self) -> Option<UnitMark> {
+        self.chunks.values().rev().find_map(|chunk| chunk.last_unit)
+    }
+
+    pub(super) fn end(&self) -> u64 {
+        self.last_unit().map_or(0, |unit| unit.next)
+    }
+
+    pub(super) fn holes(&self) -> Holes {
+        let mut holes = Holes::default();
+        for (&base, segment) in &self.segments {
+            holes.insert(Hole { base, ranges: segment.holes.clone(), ..Hole::default() });
+        }
+        holes
+    }
+}
+
+/// Downloads and verifies objects, and yields them in order.
+pub(super) fn download<'a>(
+    store: &'a Store,
+    names: impl Iterator<Item = &'a String>,
+) -> impl Iterator<Item = Result<Vec<u8>, ReadError>> {
+    let mut requests = names.map(|name| (name, store.get(name)));
+    let mut in_flight = VecDeque::<(&String, Request<Option<Vec<u8>>>)>::new();
+    std::iter::from_fn(move || {
+        let free = REQUESTS_MAX - in_flight.len();
+        in_flight.extend(requests.by_ref().take(free));
+        let (name, request) = in_flight.pop_front()?;
+        let state = match store.wait(request) {
+            Ok(Some(content)) if sha256(&content) == checksum_of(name) => return Some(Ok(content)),
+            Ok(Some(_)) => "corrupt",
+            Ok(None) => "missing",
+            Err(failure) => return Some(Err(ReadError::Other(failure))),
+        };
+        Some(Err(ReadError::BadObject { name: name.clone(), state }))
+    })
+}
+
+fn concatenate(store: &Store, names: &[String]) -> Result<Vec<u8>, ReadError> {
+    Ok(download(store, names.iter()).collect::<Result<Vec<_>, _>>()?.concat())
+}
+
+/// Turns a missing or corrupt object into `None`.
+pub(super) fn if_intact<T>(read: Result<T, ReadError>) -> Result<Option<T>, Failure> {
+    match read {
+        Ok(value) => Ok(Some(value)),
+        Err(ReadError::BadObject { .. }) => Ok(None),
+        Err(ReadError::Other(failure)) => Err(failure),
+    }
+}
+
+pub(super) fn unknown_format(store: &Store) -> Failure {
+    let message = format!("{} has a restore point of another format than {FORMAT}", store.url);
+    Failure::new(message, "use the version of ringmq that wrote it")
+}
+
+pub(super) fn sha256(content: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, content);
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+pub(super) fn checksum_of(name: &str) -> &str {
+    name.rsplit('-').next().unwrap_or_default()
+}
+
+/// The round that uploaded an object; `None`: the object is no part of this backup.
+pub(super) fn round_of(name: &str) -> Option<u64> {
+    let (round, rest) = name.split_once('/')?.1.split_once('-')?;
+    let is_ours = round.len() == 10 && checksum_of(rest).len() == 64 && !rest.contains('/');
+    round.parse().ok().filter(|_| is_ours)
+}

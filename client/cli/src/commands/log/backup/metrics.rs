@@ -1,0 +1,46 @@
+//! What a continuous backup reports on its HTTP port.
+
+use std::fmt::{self, Write as _};
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, SystemTime};
+
+use indicatif::ProgressBar;
+use ringmq_service::http::Report;
+use ringmq_terminal::output::epoch_ms;
+
+pub(super) struct Metrics {
+    pub(super) interval: Duration,
+    /// The time of which the newest restore point has everything; 0: none is known.
+    pub(super) newest_ms: AtomicU64,
+    /// Counts bytes, also while it is hidden.
+    pub(super) uploaded: ProgressBar,
+    pub(super) failures: AtomicU64,
+}
+
+impl Report for Metrics {
+    fn metrics(&self) -> Result<String, fmt::Error> {
+        let age = match self.newest_ms.load(Relaxed) {
+            0 => "+Inf".to_owned(),
+            ms => (epoch_ms(SystemTime::now()).saturating_sub(ms) as f64 / 1e3).to_string(),
+        };
+        let mut text = String::new();
+        let mut add = |name: &str, help: &str, value: &dyn fmt::Display| {
+            let (family, kind) =
+                name.strip_suffix("_total").map_or((name, "gauge"), |family| (family, "counter"));
+            writeln!(text, "# HELP {family} {help}\n# TYPE {family} {kind}\n{name} {value}")
+        };
+        add("ringmq_backup_age_seconds", "Age of the newest restore point.", &age)?;
+        add("ringmq_backup_interval_seconds", "Value of --every.", &self.interval.as_secs_f64())?;
+        add("ringmq_backup_uploaded_bytes_total", "Bytes uploaded.", &self.uploaded.position())?;
+        let failures = self.failures.load(Relaxed);
+        add("ringmq_backup_failures_total", "Rounds and deletions that failed.", &failures)?;
+        Ok(text + "# EOF\n")
+    }
+
+    fn readiness(&self) -> Result<String, String> {
+        match self.newest_ms.load(Relaxed) {
+            0 => Err("no restore point is known".to_owned()),
+            _ => Ok("ready".to_owned()),
+        }
+    }
+}
