@@ -95,6 +95,21 @@ def check_hook_network(objects: list[Object]) -> None:
     assert hooked and all(spec.get("initContainers") for spec in hooked)
 
 
+def check_backup(chart: Path) -> None:
+    restore = {"pods": ["mq-broker-b-2", "mq-brokers-1"], "url": "s3://b/old", "at": "-1h"}
+    backup = {"url": "s3://b/new/", "keysSecret": "s3", "environment": {"AWS_REGION": "r"}, "restore": restore}
+    objects = render(chart, {**EVERYTHING, "brokers": {"replicas": 2}, "backup": backup}, PRODUCTION)
+    for name in ["mq-brokers", "mq-broker-b"]:
+        spec = pods(objects)[name]["spec"]
+        _, sidecar = spec["containers"]
+        assert "s3://b/new/$(POD_NAME)" in sidecar["command"] and sidecar["volumeMounts"][0]["readOnly"]
+        _, _, script, *arguments = spec["initContainers"][0]["command"]
+        assert arguments == ["sh", "s3://b/old", "--at=-1h"]
+        assert "mq-broker-b-0) from=mq-broker-b-2 " in script and "mq-brokers-1) from=mq-brokers-1 " in script
+    check_network(objects)
+    check_schemas(list(of_kind(objects, "StatefulSet").values()))
+
+
 def check_compose(path: Path) -> None:
     services = yaml.safe_load(path.read_text())["services"].values()
     own = [service for service in services if service["image"] == "ringmq"]
@@ -170,6 +185,8 @@ def check_rejections(chart: Path) -> None:
         ({"brokers": {"replicas": 8}}, "at least 9"),
         ({"gateway": {"tlsSecret": "public"}, "serviceMonitor": {"enabled": True}}, "gatewayTlsConfig"),
     ]
+    for names in [[], ["broker-a-0"], ["mq-broker-a-0", "mq-broker-a-1"]]:
+        cases.append(({"backup": {"keysSecret": "s3", "restore": {"url": "s3://b", "pods": names}}}, "restore.pods"))
     for values, reason in cases:
         try:
             render(chart, values, PRODUCTION)
@@ -184,6 +201,7 @@ def check(chart: Path) -> None:
     check_numbers(chart)
     check_hook_time(chart)
     check_rejections(chart)
+    check_backup(chart)
     check_http_api(chart)
     objects = render(chart, EVERYTHING, PRODUCTION)
     check_placement(objects)

@@ -71,6 +71,22 @@ replicaSets:
   # Or async_master.
   role: sync_master
 
+backup:
+  # With s3://BUCKET/PREFIX, a sidecar of each broker backs it up to PREFIX/POD. Its metrics are on port 5560.
+  url: ""
+  every: 60s
+  keep: 24h
+  # With the keys AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+  keysSecret: ""
+  # More variables: AWS_REGION: eu-west-1
+  environment: {}
+  # --instance-credentials, or --take-over after a broker without replicas has begun a new log.
+  flags: []
+  resources:
+    requests: { cpu: 100m, memory: 256Mi }
+  # Restores url/POD into empty volumes, optionally to the time `at`. Name one pod of each replica set; its pod 0 gets the data.
+  restore: { pods: [], url: "", at: "" }
+
 gateway:
   # For RocketMQ, MQTT and JMS clients.
   replicas: 0

@@ -39,4 +39,7 @@ spec:
   ports:
     - { name: broker, port: 10911 }
     - { name: http, port: 5557 }
+    {{- if ((first .).Values.backup).url }}
+    - { name: backup, port: 5560 }
+    {{- end }}
 {{- end -}}

@@ -23,7 +23,9 @@ spec:
       {{- include "ringmq.pod" (dict "root" . "values" $brokers "spread" (dict "app" $name)) | nindent 6 }}
       # The time to drain, and to stop.
       terminationGracePeriodSeconds: {{ add $brokers.stopSeconds 15 }}
-      {{- if (.Values.networkPolicy).enabled }}
+      {{- if (($.Values.backup).restore).pods }}
+      initContainers: {{- include "ringmq.restore" $ | nindent 8 }}
+      {{- else if (.Values.networkPolicy).enabled }}
       # The policy admits postStart's requests only once the pod's address is published. Without an init container,
       # the kubelet publishes it after postStart (kubernetes/kubernetes#85966).
       initContainers:
@@ -76,6 +78,9 @@ spec:
                     exit 1
           readinessProbe: { {{ include "ringmq.httpGet" (list . "/readyz") }}, periodSeconds: 2, timeoutSeconds: 2 }
           {{- include "ringmq.brokerContainer" . | nindent 10 }}
+        {{- if ($.Values.backup).url }}
+        {{- include "ringmq.backup" $ | nindent 8 }}
+        {{- end }}
       {{- if (.Values.security).enabled }}
       volumes: {{- include "ringmq.serverVolumes" . | nindent 8 }}
       {{- end }}

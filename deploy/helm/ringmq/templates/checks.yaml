@@ -35,3 +35,27 @@
 {{- if and (.Values.gateway).replicas (gt $brokers (int64 (.Values.gateway.brokerPorts | default 8))) }}
 {{- fail (printf "gateway.brokerPorts must be at least %d, the number of broker names" $brokers) }}
 {{- end }}
+
+{{- $backup := .Values.backup | default dict }}
+{{- if and (or $backup.url ($backup.restore).pods) (not $backup.keysSecret) (not (has "--instance-credentials" ($backup.flags | default list))) }}
+{{- fail "a backup needs backup.keysSecret, or --instance-credentials in backup.flags" }}
+{{- end }}
+
+{{- /* A pod that restores nothing would start empty, and look healthy. */ -}}
+{{- $restore := $backup.restore | default dict }}
+{{- if or $restore.url $restore.pods }}
+{{- if eq (trimSuffix "/" ($restore.url | default "")) (trimSuffix "/" ($backup.url | default "")) }}
+{{- fail "backup.restore.url must be set, and differ from backup.url" }}
+{{- end }}
+{{- $patterns := list }}
+{{- range (.Values.replicaSets).names }}{{ $patterns = append $patterns (printf "%s-%s-[0-9]+" $.Release.Name .) }}{{ end }}
+{{- range until (int .Values.brokers.replicas) }}{{ $patterns = append $patterns (printf "%s-brokers-%d" $.Release.Name .) }}{{ end }}
+{{- range $pod := $restore.pods | default (list "") }}
+{{- $left := list }}
+{{- range $patterns }}{{ if not (regexMatch (printf "^%s$" .) $pod) }}{{ $left = append $left . }}{{ end }}{{ end }}
+{{- if eq (len $left) (len $patterns) }}
+{{- fail (printf "backup.restore.pods needs pods of this release, at most one of each replica set: %q is none of %v" $pod $patterns) }}
+{{- end }}
+{{- $patterns = $left }}
+{{- end }}
+{{- end }}

@@ -36,7 +36,7 @@ spec:
     {{- end }}
     {{- if and $policy.monitoring (ne $component "dashboard") }}
     - from: {{ toJson $policy.monitoring }}
-      ports: [{ port: 5557 }]
+      ports: [{ port: 5557 }{{ if ($.Values.backup).url }}, { port: 5560 }{{ end }}]
     {{- end }}
 {{- end }}
 {{- end }}

@@ -31,6 +31,9 @@ spec:
       {{- include "ringmq.pod" (dict "root" $ "values" $brokers "spread" $selector "mustSpread" true) | nindent 6 }}
       # No hook drains a replica, which would drain its whole set. A master hands over when it gets SIGTERM.
       terminationGracePeriodSeconds: {{ int $brokers.stopSeconds }}
+      {{- if (($.Values.backup).restore).pods }}
+      initContainers: {{- include "ringmq.restore" $ | nindent 8 }}
+      {{- end }}
       containers:
         - name: broker
           # The role only chooses the first master.
@@ -62,6 +65,9 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 10
           {{- include "ringmq.brokerContainer" $ | nindent 10 }}
+        {{- if ($.Values.backup).url }}
+        {{- include "ringmq.backup" $ | nindent 8 }}
+        {{- end }}
       {{- if ($.Values.security).enabled }}
       volumes: {{- include "ringmq.serverVolumes" $ | nindent 8 }}
       {{- end }}

@@ -29,5 +29,8 @@ spec:
         serverName: {{ $.Release.Name }}-names.{{ include "ringmq.domain" $ }}
       {{- end }}
       {{- end }}
+    {{- if and (eq $name "servers") ($.Values.backup).url }}
+    - { port: backup, interval: {{ $monitor.interval | default "15s" }} }
+    {{- end }}
 {{- end }}
 {{- end }}
