@@ -29,6 +29,7 @@ fn main() -> anyhow::Result<()> {
 #[cfg(target_os = "linux")]
 mod subjects {
     mod access;
+    mod backup;
     mod catch_up;
     mod connections;
     mod cpu;
@@ -124,6 +125,8 @@ mod subjects {
         Replicas(replicas::Options),
         /// A queue that moves to another broker: its speed, and what producers notice
         Moves(moves::Options),
+        /// A continuous backup: its uploads, time and memory, and what producers notice
+        Backup(backup::Options),
         /// Access control and TLS, against neither
         Access(access::Options),
         /// RocketMQ's Java client on RingMQ with a gateway, against RocketMQ
@@ -173,6 +176,7 @@ mod subjects {
                 Subject::Runtimes(options) => runtimes::run(place, options),
                 Subject::Moves(options) => moves::run(place, options),
                 Subject::Replicas(options) => replicas::run(place, options),
+                Subject::Backup(options) => backup::run(place, options),
                 Subject::Access(options) => access::run(place, options),
                 Subject::Rocketmq(options) => rocketmq::run(place, options),
                 Subject::Mirror(options) => mirror::run(place, options),
