@@ -113,8 +113,13 @@ impl Answer {
     where
         T: Follow<'a> + Verifiable + 'a,
     {
-        let table = &self.frame[self.table.clone()];
-        frame::read_large_table::<T>(table).map_err(|error| Error::protocol(operation, error))
+        frame::read_large_table::<T>(self.table())
+            .map_err(|error| Error::protocol(operation, error))
+    }
+
+    /// The table, unverified.
+    pub(crate) fn table(&self) -> &[u8] {
+        &self.frame[self.table.clone()]
     }
 
     /// The records after the table.

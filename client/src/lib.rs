@@ -161,6 +161,7 @@ mod tls;
 mod trace;
 mod transaction;
 mod types;
+mod wakeups;
 
 pub use admin::{
     Admin, BrokerReport, BrokerSetStatus, BrokerSetting, BrokerStatus, ClientSubscription,

@@ -3,11 +3,13 @@
 use super::buffers::Buffers;
 use super::{Answer, Socket, Waiter, broken_by};
 use crate::error::{Error, ErrorKind, Result};
+use crate::wakeups::{IdleTimer, WakeFilter};
 use bytes::BytesMut;
 use bytes::buf::Limit;
 use ringmq_schema::error::Status;
 use ringmq_schema::frame::{self, HEADER_BYTES};
 use ringmq_schema::limits;
+use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
@@ -16,7 +18,6 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep};
 
 /// After this time without anything to read, free buffers are returned to the system.
 const KEEP_BUFFERS: Duration = Duration::from_secs(1);
@@ -34,13 +35,14 @@ impl Socket {
         mut incoming: OwnedReadHalf,
         pushes: Option<mpsc::Sender<Answer>>,
     ) {
-        // Both stay registered: postponing a timer takes no lock, and wakes no thread.
         let mut closed = pin!(self.wait_closed());
-        let mut silence = pin!(sleep(SILENCE_MAX));
+        let mut closings = WakeFilter::default();
+        let mut closed = poll_fn(|context| closings.poll(context, |it| closed.as_mut().poll(it)));
+        let mut silence = IdleTimer::new(SILENCE_MAX);
         let mut buffers = Buffers::new();
         let error = loop {
             let limit = if buffers.has_earlier() { KEEP_BUFFERS } else { SILENCE_MAX };
-            silence.as_mut().reset(Instant::now() + limit);
+            silence.restart(limit);
             let mut room = buffers.room();
             tokio::select! {
                 biased;
@@ -55,7 +57,7 @@ impl Socket {
                     }
                     Err(error) => break broken_by(&self.address, error),
                 },
-                () = &mut silence => {
+                () = poll_fn(|context| silence.poll_expired(context)) => {
                     if buffers.has_earlier() {
                         buffers.release();
                         continue;
@@ -114,7 +116,7 @@ impl Socket {
             match header.status() {
                 Status::Ok => done(Ok(answer)),
                 status => {
-                    let table = &answer.frame[answer.table.clone()];
+                    let table = answer.table();
                     done(Err(Error::refused(operation, status, table).on(&*self.address)));
                 }
             }

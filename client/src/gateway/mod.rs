@@ -38,6 +38,8 @@ pub use crate::producer::forward::{
 #[doc(hidden)]
 pub use crate::request::slot::{ReplySlot, send_reply};
 #[doc(hidden)]
+pub use crate::wakeups::{IdleTimer, WakeFilter};
+#[doc(hidden)]
 pub use internal::{COMPRESSED_BYTES_MIN, set_id};
 #[doc(hidden)]
 pub use internal::{

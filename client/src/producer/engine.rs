@@ -111,10 +111,15 @@ impl Engine {
     }
 
     /// Unlocks the state, and delivers the results that were found meanwhile.
-    pub(super) fn leave(&self, mut state: MutexGuard<'_, State>) {
-        if state.ended.is_empty() {
-            return;
+    #[inline]
+    pub(super) fn leave(&self, state: MutexGuard<'_, State>) {
+        if !state.ended.is_empty() {
+            self.deliver_results(state);
         }
+    }
+
+    #[inline(never)]
+    fn deliver_results(&self, mut state: MutexGuard<'_, State>) {
         let mut ended = std::mem::take(&mut state.ended);
         let is_closing = state.closed.is_some();
         drop(state);
@@ -130,7 +135,7 @@ impl Engine {
         let mut state = self.lock();
         for (batch, _) in ended.drain(..) {
             self.settle(&mut state.ledger, batch.sequence);
-            state.recycle(batch, self.settings.batch_bytes);
+            state.recycle(batch.run, self.settings.batch_bytes);
         }
         if state.ended.is_empty() {
             // The next result then allocates nothing.
@@ -254,6 +259,8 @@ impl Engine {
         };
         if open.records == 0 {
             open.sequence = state.ledger.add();
+        }
+        if mode == Mode::Enqueued && open.enqueued == 0 {
             open.outcome.failures.get_or_init(|| Arc::clone(&self.failures));
         }
         open.records += 1;

@@ -52,9 +52,10 @@ impl Engine {
         // A fleet that reconnects shares one write. A batch that was sent may have lost some indexes.
         let has_room =
             |it: &Batch| it.records == 0 && it.numbered.is_none() && it.fences.len() < FENCES_MAX;
-        let at = sealed.iter().rposition(has_room).unwrap_or_else(|| {
-            let batch = Batch::new(Vec::new(), Flush::Sync, (0, 0), now, deadline);
-            sealed.push_back(Batch { sequence: ledger.add(), ..batch });
+        let at = sealed.iter().rposition(|it| has_room(it)).unwrap_or_else(|| {
+            let mut batch = Batch::new(Vec::new(), Flush::Sync, (0, 0), now, deadline);
+            batch.sequence = ledger.add();
+            sealed.push_back(batch);
             sealed.len() - 1
         });
         let batch = &mut sealed[at];

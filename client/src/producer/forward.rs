@@ -86,7 +86,6 @@ pub fn forward(
     if open.records == 0 {
         std::mem::swap(&mut open.building, run);
         open.sequence = state.ledger.add();
-        open.outcome.failures.get_or_init(|| Arc::clone(&engine.failures));
     } else {
         open.building.extend_from_slice(run);
     }

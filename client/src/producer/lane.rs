@@ -52,7 +52,7 @@ pub(super) enum Slot {
     Later = 1,
 }
 
-/// Messages that are sent together.
+/// Messages that are sent together. It is boxed, because it is large and moves at every step.
 pub(super) struct Batch {
     /// The records, while the batch is open.
     pub(super) building: Vec<u8>,
@@ -107,8 +107,8 @@ impl Batch {
         addressed: (u32, u32),
         opened: Instant,
         deadline: Instant,
-    ) -> Batch {
-        Batch {
+    ) -> Box<Batch> {
+        Box::new(Batch {
             building,
             run: Bytes::new(),
             records: 0,
@@ -134,7 +134,7 @@ impl Batch {
             maybe_stored: false,
             numbered: None,
             fences: Vec::new(),
-        }
+        })
     }
 
     pub(super) fn is_full(&self, batch_bytes: usize) -> bool {
@@ -144,7 +144,7 @@ impl Batch {
     }
 
     /// Closes the batch for further messages.
-    pub(super) fn seal(mut self) -> Batch {
+    pub(super) fn seal(mut self: Box<Self>) -> Box<Batch> {
         self.run = Bytes::from(std::mem::take(&mut self.building));
         self
     }
@@ -227,8 +227,8 @@ pub(super) struct Lane {
     /// Since when its connection is being opened.
     pub(super) connecting: Option<Instant>,
     /// By [`Slot`].
-    open: [Option<Batch>; 2],
-    pub(super) sealed: VecDeque<Batch>,
+    open: [Option<Box<Batch>>; 2],
+    pub(super) sealed: VecDeque<Box<Batch>>,
     pub(super) in_flight: usize,
     /// Id of the first request that was acknowledged since the deadlines were last checked.
     pub(super) first_acknowledged: Option<u64>,
@@ -313,13 +313,13 @@ impl Lane {
     }
 
     /// The open batch for these messages, if there is one.
-    pub(super) fn open(&mut self, slot: Slot) -> &mut Option<Batch> {
+    pub(super) fn open(&mut self, slot: Slot) -> &mut Option<Box<Batch>> {
         &mut self.open[slot as usize]
     }
 
     /// The batches that are not in flight.
     pub(super) fn unsent(&mut self) -> impl Iterator<Item = &mut Batch> {
-        self.sealed.iter_mut().chain(self.open.iter_mut().flatten())
+        self.sealed.iter_mut().chain(self.open.iter_mut().flatten()).map(Box::as_mut)
     }
 
     /// Whether messages collect in an open batch.

@@ -52,6 +52,9 @@ pub(super) struct Outcome {
 #[derive(Default)]
 struct Waiting {
     result: Option<Result<Stored>>,
+    /// Of the first message, so that a lone one allocates nothing.
+    first_waker: Option<Waker>,
+    /// Of the others, in their order.
     wakers: Vec<Option<Waker>>,
     /// Its failed messages were added to [`Outcome::failures`].
     is_counted: bool,
@@ -81,13 +84,13 @@ impl Outcome {
 
     /// Sets the result of the batch, and wakes all tasks that wait for it.
     pub(super) fn resolve(&self, result: Result<Stored>) {
-        let wakers = {
+        let (first, others) = {
             let mut state = self.state.lock().expect("nothing panics with it locked");
             state.result = Some(result);
             self.is_resolved.store(true, Ordering::Release);
-            std::mem::take(&mut state.wakers)
+            (state.first_waker.take(), std::mem::take(&mut state.wakers))
         };
-        wakers.into_iter().flatten().for_each(Waker::wake);
+        first.into_iter().chain(others.into_iter().flatten()).for_each(Waker::wake);
     }
 
     #[inline]
@@ -109,10 +112,12 @@ impl Outcome {
             Some(Err(error)) => Poll::Ready(Err(error.clone())),
             None => {
                 let index = index as usize;
-                if state.wakers.len() <= index {
-                    state.wakers.resize(index + 1, None);
+                if state.wakers.len() < index {
+                    state.wakers.resize(index, None);
                 }
-                match &mut state.wakers[index] {
+                let slot =
+                    if index == 0 { &mut state.first_waker } else { &mut state.wakers[index - 1] };
+                match slot {
                     Some(waker) => waker.clone_from(context.waker()),
                     empty => *empty = Some(context.waker().clone()),
                 }

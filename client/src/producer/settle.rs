@@ -17,7 +17,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::retry::BACKOFF;
 use crate::types::{Queue, SendStatus};
 use ringmq_schema::error::{Retry, Status};
-use ringmq_schema::produce::ProduceAnswer;
+use ringmq_schema::flatbuffers::{Verifier, VerifierOptions};
+use ringmq_schema::produce::{self, ProduceAnswer, ProduceAnswerArgs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -46,8 +47,9 @@ impl Engine {
         let mut needs_driver = true;
         match answer.and_then(|answer| read_stored(&answer, &batch, &queue, Some(shard))) {
             Ok(stored) => {
-                state.faults.answered(queue.host(), now - sent, now);
-                state.admission.acknowledged(batch.room.bytes, now - sent);
+                let latency = now - sent;
+                state.faults.answered(queue.host(), latency, now);
+                state.admission.acknowledged(batch.room.bytes, latency);
                 state.lanes[lane].first_acknowledged.get_or_insert(id);
                 state.lanes[lane].is_failing = false;
                 // A second ready task would wake another thread.
@@ -72,7 +74,7 @@ impl Engine {
         self: &Arc<Self>,
         state: &mut State,
         lane: usize,
-        mut batch: Batch,
+        mut batch: Box<Batch>,
         error: Error,
         now: Instant,
     ) {
@@ -255,8 +257,8 @@ impl Engine {
         let Some(other) = other else { return };
         state.lanes[lane].seal();
         let batches = std::mem::take(&mut state.lanes[lane].sealed);
-        let (moving, staying): (Vec<Batch>, Vec<Batch>) =
-            batches.into_iter().partition(Batch::may_move);
+        let (moving, staying): (Vec<_>, Vec<_>) =
+            batches.into_iter().partition(|batch| batch.may_move());
         state.lanes[lane].sealed.extend(staying);
         state.lanes[other].sealed.extend(moving);
         self.dispatch(state, other, now, None);
@@ -269,20 +271,41 @@ fn read_stored(
     queue: &Arc<Queue>,
     shard: Option<u16>,
 ) -> Result<Stored> {
-    let table = answer.read::<ProduceAnswer<'_>>("send")?;
-    if table.records() != batch.records {
-        let (sent, stored) = (batch.records, table.records());
+    let table = read_numbers(answer.table())
+        .ok_or_else(|| Error::protocol("send", "the table of the response is corrupt"))?;
+    if table.records != batch.records {
+        let (sent, stored) = (batch.records, table.records);
         return Err(Error::protocol("send", format!("{sent} records sent, {stored} acknowledged")));
     }
-    let status = match table.status().0 {
+    let status = match table.status.0 {
         1 => SendStatus::FlushDiskTimeout,
         2 => SendStatus::FlushSlaveTimeout,
         3 => SendStatus::SlaveNotAvailable,
         _ => SendStatus::SendOk,
     };
-    let (queue, position) = (Arc::clone(queue), table.position());
-    let (base_offset, ahead_ms) = (table.base_offset(), batch.ahead_ms);
+    let (queue, position) = (Arc::clone(queue), table.position);
+    let (base_offset, ahead_ms) = (table.base_offset, batch.ahead_ms);
     Ok(Stored { queue, base_offset, position, shard, ahead_ms, status })
+}
+
+/// Reads the fields of a `ProduceAnswer` that receipts need. The generated code would find each field
+/// twice, and prepare an error trace for it.
+fn read_numbers(bytes: &[u8]) -> Option<ProduceAnswerArgs> {
+    fn number<const BYTES: usize>(bytes: &[u8], at: Option<usize>) -> Option<[u8; BYTES]> {
+        at.map_or(Some([0; BYTES]), |at| bytes.get(at..)?.first_chunk().copied())
+    }
+    let options = VerifierOptions::default();
+    let mut verifier = Verifier::new(&options, bytes);
+    let root = u32::from_le_bytes(*bytes.first_chunk()?);
+    let mut table = verifier.visit_table(root as usize).ok()?;
+    let mut find = |field| table.deref(field).ok();
+    Some(ProduceAnswerArgs {
+        base_offset: u64::from_le_bytes(number(bytes, find(ProduceAnswer::VT_BASE_OFFSET)?)?),
+        records: u32::from_le_bytes(number(bytes, find(ProduceAnswer::VT_RECORDS)?)?),
+        position: u64::from_le_bytes(number(bytes, find(ProduceAnswer::VT_POSITION)?)?),
+        status: produce::SendStatus(number::<1>(bytes, find(ProduceAnswer::VT_STATUS)?)?[0]),
+        store_ms: 0,
+    })
 }
 
 fn retry_of(error: &Error) -> Retry {
@@ -298,7 +321,7 @@ fn retry_of(error: &Error) -> Retry {
 }
 
 /// Ends a batch: its messages fail with this error.
-pub(super) fn end(state: &mut State, lane: usize, mut batch: Batch, error: Error) {
+pub(super) fn end(state: &mut State, lane: usize, mut batch: Box<Batch>, error: Error) {
     state.lanes[lane].is_failing = true;
     let queue = state.lanes[lane].queue.to_string();
     let maybe_stored = batch.maybe_stored && error.kind() != ErrorKind::Unknown;
@@ -319,4 +342,38 @@ pub(super) fn end(state: &mut State, lane: usize, mut batch: Batch, error: Error
     // Before the next batch of the lane leaves.
     batch.fences.iter().for_each(|(fence, _)| fence.fail(&error));
     state.ended.push((batch, Err(error)));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ringmq_schema::flatbuffers::{FlatBufferBuilder, root};
+
+    #[test]
+    fn a_response_is_read_as_the_generated_code_reads_it_whichever_bit_flips() {
+        let mut fbb = FlatBufferBuilder::new();
+        let status = produce::SendStatus::FlushDiskTimeout;
+        let args = ProduceAnswerArgs {
+            base_offset: 7,
+            records: 3,
+            position: 1 << 40,
+            store_ms: 5,
+            status,
+        };
+        let table = ProduceAnswer::create(&mut fbb, &args);
+        fbb.finish_minimal(table);
+        for bit in 0..8 * fbb.finished_data().len() {
+            let mut bytes = fbb.finished_data().to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let read =
+                read_numbers(&bytes).map(|it| (it.base_offset, it.records, it.position, it.status));
+            if let Ok(it) = root::<ProduceAnswer<'_>>(&bytes) {
+                assert_eq!(
+                    read,
+                    Some((it.base_offset(), it.records(), it.position(), it.status()))
+                );
+            }
+        }
+        assert!(read_numbers(&fbb.finished_data()[..24]).is_none());
+    }
 }

@@ -15,6 +15,7 @@ use crate::message::Message;
 use crate::pool::Key;
 use crate::route::TopicRoute;
 use crate::types::Queue;
+use bytes::Bytes;
 use ringmq_schema::admin::MessageType;
 use ringmq_schema::build::RecordBuilder;
 use ringmq_schema::placement::of_message_group;
@@ -30,7 +31,7 @@ const SPARE_MAX: usize = 32;
 pub(super) struct InFlight {
     /// Where it was sent. The lane may have another place when the answer comes.
     pub(super) to: (Arc<Queue>, u16),
-    pub(super) batch: Batch,
+    pub(super) batch: Box<Batch>,
     pub(super) lane: usize,
     pub(super) connection: Arc<Connection>,
     pub(super) correlation: u64,
@@ -81,7 +82,7 @@ pub(super) struct State {
     /// Topics whose route must be queried again.
     pub(super) to_refresh: Vec<Arc<str>>,
     /// Ended batches. Their results are delivered when the lock is released.
-    pub(super) ended: Vec<(Batch, Result<Stored>)>,
+    pub(super) ended: Vec<(Box<Batch>, Result<Stored>)>,
     /// Route epoch that `topics` reflect.
     pub(super) epoch: u64,
     pub(super) closed: Option<CloseReason>,
@@ -319,9 +320,9 @@ impl State {
     }
 
     /// Keeps the buffer of an ended batch for another.
-    pub(super) fn recycle(&mut self, batch: Batch, batch_bytes: usize) {
+    pub(super) fn recycle(&mut self, run: Bytes, batch_bytes: usize) {
         if self.spare.len() < SPARE_MAX
-            && let Ok(mut run) = batch.run.try_into_mut()
+            && let Ok(mut run) = run.try_into_mut()
         {
             // Otherwise, the conversion would move them.
             run.clear();
