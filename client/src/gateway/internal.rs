@@ -7,7 +7,6 @@ use crate::boxed::BoxFuture;
 use crate::connection::{Request, Tables};
 use crate::fence::Fence;
 use crate::transaction::{Transaction, TransactionLocation};
-use crate::types::ID_PROPERTY;
 use crate::{
     Admin, Client, Message, MessageId, Producer, ProducerBuilder, Pulled, Queue, Received, Record,
     Result, SimpleConsumer, SimpleConsumerBuilder, StoredMessageId,
@@ -23,14 +22,12 @@ use std::time::Duration;
 /// Producers try to compress a body of this length or more.
 pub const COMPRESSED_BYTES_MIN: usize = crate::compression::BYTES_MIN;
 
-/// Does to the properties of a record what [`Message::id`] does, and returns the id.
-pub fn set_id<'a>(properties: &mut Vec<(&'a str, &'a str)>, text: &'a str) -> MessageId {
-    let id = MessageId::of(text);
-    properties.retain(|(key, _)| *key != ID_PROPERTY);
-    if !id.is_written_as(text) {
-        properties.push((ID_PROPERTY, text));
-    }
-    id
+/// The property that keeps the id of a message as its sender wrote it.
+pub const ID_PROPERTY: &str = crate::types::ID_PROPERTY;
+
+/// Whether [`Message::id`] keeps the text of this id in [`ID_PROPERTY`].
+pub fn needs_id_property(id: MessageId, text: &str) -> bool {
+    !id.is_written_as(text)
 }
 
 /// Lets a message have as many keys and properties as RocketMQ's clients send.

@@ -40,7 +40,7 @@ pub use crate::request::slot::{ReplySlot, send_reply};
 #[doc(hidden)]
 pub use crate::wakeups::{IdleTimer, WakeFilter};
 #[doc(hidden)]
-pub use internal::{COMPRESSED_BYTES_MIN, set_id};
+pub use internal::{COMPRESSED_BYTES_MIN, ID_PROPERTY, needs_id_property};
 #[doc(hidden)]
 pub use internal::{
     acting_for_mqtt, any_type, binds_by, by_name, changed_users, checks, clock_ahead_ms,

@@ -5,7 +5,7 @@
 //! they return an error if some of it is refused.
 
 use crate::codec::frame::{self, Limits};
-use crate::codec::properties;
+use crate::codec::{plain_send, properties};
 use bytes::BytesMut;
 use ringmq::Message;
 use ringmq_gateway_base::Config;
@@ -17,7 +17,9 @@ pub fn read_frames(bytes: &[u8], piece_bytes: usize) -> Result<(), String> {
         Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
     for piece in bytes.chunks(piece_bytes) {
         input.extend_from_slice(piece);
-        while let Some(frame) = frame::take(&mut input, limits)? {
+        while let Some(raw) = frame::peek(&input, limits)? {
+            drop(plain_send::scan(&raw));
+            let Some(frame) = frame::take(&mut input, limits)? else { break };
             let text = frame.header.fields.get("properties").unwrap_or_default();
             let add = |message, (key, value)| properties::add(message, key, value);
             drop(properties::read(text).fold(Message::new("t", frame.body), add));

@@ -92,6 +92,20 @@ pub struct Frame {
     pub body: Bytes,
 }
 
+/// A whole frame in the input, whose header is not parsed.
+pub(crate) struct RawFrame<'a> {
+    pub(crate) encoding: Encoding,
+    pub(crate) header: &'a [u8],
+    pub(crate) body: &'a [u8],
+}
+
+impl RawFrame<'_> {
+    /// Its length in the input.
+    pub(crate) fn bytes(&self) -> usize {
+        PREFIX + self.header.len() + self.body.len()
+    }
+}
+
 /// The largest frames that are accepted.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
@@ -102,6 +116,21 @@ pub struct Limits {
 /// Takes the next frame from the front of `input`, if all of it is there. After an error, the rest
 /// of the input cannot be understood.
 pub fn take(input: &mut BytesMut, limits: Limits) -> Result<Option<Frame>, String> {
+    let Some(raw) = peek(input, limits)? else { return Ok(None) };
+    let header = match raw.encoding {
+        Encoding::Json => json::read(raw.header),
+        Encoding::Binary => binary::read(raw.header),
+    };
+    let head_bytes = PREFIX + raw.header.len();
+    let body_bytes = raw.body.len();
+    input.advance(head_bytes);
+    let body = input.split_to(body_bytes).freeze();
+    Ok(Some(Frame { header: header?, body }))
+}
+
+/// The frame that [`take`] would take.
+#[inline]
+pub(crate) fn peek(input: &[u8], limits: Limits) -> Result<Option<RawFrame<'_>>, String> {
     let Some(prefix) = input.first_chunk::<PREFIX>() else {
         return match input.first_chunk::<4>() {
             Some(length) => {
@@ -126,17 +155,8 @@ pub fn take(input: &mut BytesMut, limits: Limits) -> Result<Option<Frame>, Strin
         1 => Encoding::Binary,
         other => return Err(format!("headers of type {other} are unknown; 0 and 1 are known")),
     };
-    if input.len() < 4 + length {
-        return Ok(None);
-    }
-    let header = &input[PREFIX..PREFIX + header_bytes];
-    let header = match encoding {
-        Encoding::Json => json::read(header),
-        Encoding::Binary => binary::read(header),
-    };
-    input.advance(PREFIX + header_bytes);
-    let body = input.split_to(length - 4 - header_bytes).freeze();
-    Ok(Some(Frame { header: header?, body }))
+    let parts = input.get(PREFIX..4 + length).map(|parts| parts.split_at(header_bytes));
+    Ok(parts.map(|(header, body)| RawFrame { encoding, header, body }))
 }
 
 /// How many bytes are still to come of the frame with which `input` begins, if that is known.
@@ -178,18 +198,24 @@ pub(crate) fn append_head<'a>(
     fields: impl Iterator<Item = (&'a str, &'a str)>,
     body_bytes: usize,
 ) {
+    append_head_with(out, header.encoding, body_bytes, |out| match header.encoding {
+        Encoding::Json => json::write(header, fields, out),
+        Encoding::Binary => binary::write(header, fields, out),
+    });
+}
+
+/// The same with the header that `write` appends.
+#[inline]
+pub(crate) fn append_head_with(
+    out: &mut Vec<u8>,
+    encoding: Encoding,
+    body_bytes: usize,
+    write: impl FnOnce(&mut Vec<u8>),
+) {
     let start = out.len();
     out.extend_from_slice(&[0; PREFIX]);
-    let kind = match header.encoding {
-        Encoding::Json => {
-            json::write(header, fields, out);
-            0
-        }
-        Encoding::Binary => {
-            binary::write(header, fields, out);
-            1u32 << 24
-        }
-    };
+    write(out);
+    let kind = u32::from(encoding == Encoding::Binary) << 24;
     let out = &mut out[start..];
     let header_bytes = (out.len() - PREFIX) as u32;
     let length = (out.len() - 4 + body_bytes) as u32;

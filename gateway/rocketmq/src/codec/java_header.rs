@@ -8,21 +8,16 @@ use super::frame::{Encoding, Header};
 use std::ops::Range;
 
 pub(super) fn scan(json: &str) -> Option<Header> {
-    let mut scanner = Scanner { json, at: 0 };
-    scanner.skip(br#"{"code":"#)?;
-    let code = scanner.number()?;
+    let mut scanner = Scanner::new(json);
+    let code = scanner.number_after(br#"{"code":"#)?;
     scanner.skip(br#","extFields":{""#)?;
     let fields = scanner.fields()?;
-    scanner.skip(br#""},"flag":"#)?;
-    let flag = scanner.number()?;
-    scanner.skip(br#","language":"JAVA","opaque":"#)?;
-    let opaque = scanner.number()?;
-    scanner.skip(br#","serializeTypeCurrentRPC":"JSON","version":"#)?;
-    let version = scanner.number()?;
+    let flag = scanner.number_after(br#""},"flag":"#)?;
+    let opaque = scanner.number_after(br#","language":"JAVA","opaque":"#)?;
+    let version = scanner.version()?;
     let encoding = Encoding::Json;
     let language = "JAVA".into();
-    let header = Header { encoding, code, opaque, flag, version, language, remark: None, fields };
-    (scanner.rest() == b"}").then_some(header)
+    Some(Header { encoding, code, opaque, flag, version, language, remark: None, fields })
 }
 
 /// Marks the bytes that a JSON string must escape, by their highest bit. Only the lowest mark is exact.
@@ -34,53 +29,78 @@ fn special_bytes(word: [u8; 8]) -> u64 {
     (control | equal(b'"') | equal(b'\\')) & !word & (ONES << 7)
 }
 
-struct Scanner<'a> {
+/// Its methods are always inlined, so that it stays in registers.
+pub(super) struct Scanner<'a> {
     json: &'a str,
-    at: usize,
+    rest: &'a [u8],
 }
 
-impl Scanner<'_> {
-    fn rest(&self) -> &[u8] {
-        &self.json.as_bytes()[self.at..]
+impl<'a> Scanner<'a> {
+    pub(super) fn new(json: &'a str) -> Scanner<'a> {
+        Scanner { json, rest: json.as_bytes() }
     }
 
-    #[inline]
-    fn skip<const N: usize>(&mut self, expected: &[u8; N]) -> Option<()> {
-        (self.rest().first_chunk::<N>()? == expected).then(|| self.at += N)
+    #[inline(always)]
+    pub(super) fn skip<const N: usize>(&mut self, expected: &[u8; N]) -> Option<()> {
+        let (found, rest) = self.rest.split_first_chunk::<N>()?;
+        (found == expected).then(|| self.rest = rest)
     }
 
-    fn number(&mut self) -> Option<i32> {
+    /// Reads an integer in its shortest form, with so few digits that it cannot overflow.
+    #[inline(always)]
+    pub(super) fn number_after<T: TryFrom<i64>, const N: usize>(
+        &mut self,
+        before: &[u8; N],
+    ) -> Option<T> {
+        self.skip(before)?;
         if self.skip(b"0").is_some() {
-            return Some(0);
+            return T::try_from(0).ok();
         }
         let sign = if self.skip(b"-").is_some() { -1 } else { 1 };
-        let mut number = 0i32;
-        while let Some(digit) = self.rest().first().copied().filter(u8::is_ascii_digit) {
-            number = number.checked_mul(10)?.checked_add(sign * i32::from(digit - b'0'))?;
-            if number == 0 {
-                return None;
-            }
-            self.at += 1;
+        let digits = self.rest;
+        let mut number = 0i64;
+        while let [digit @ b'0'..=b'9', rest @ ..] = self.rest {
+            number = number.wrapping_mul(10).wrapping_add(i64::from(digit - b'0'));
+            self.rest = rest;
         }
-        (number != 0).then_some(number)
+        let count = digits.len() - self.rest.len();
+        if !(1..=i64::MAX.ilog10() as usize).contains(&count) || digits[0] == b'0' {
+            return None;
+        }
+        T::try_from(sign * number).ok()
     }
 
     /// Advances to the next quote, backslash or control character. More than a word follows any field.
-    #[inline]
-    fn plain(&mut self) -> Option<Range<usize>> {
-        let start = self.at;
+    #[inline(always)]
+    pub(super) fn plain(&mut self) -> Option<Range<usize>> {
+        let start = self.json.len() - self.rest.len();
         loop {
-            let marks = special_bytes(*self.rest().first_chunk()?);
+            let (word, rest) = self.rest.split_first_chunk()?;
+            let marks = special_bytes(*word);
             if marks != 0 {
-                self.at += marks.trailing_zeros() as usize / 8;
-                return Some(start..self.at);
+                self.rest = &self.rest[marks.trailing_zeros() as usize / 8..];
+                return Some(start..self.json.len() - self.rest.len());
             }
-            self.at += 8;
+            self.rest = rest;
         }
+    }
+
+    #[inline(always)]
+    pub(super) fn text_after<const N: usize>(&mut self, before: &[u8; N]) -> Option<&'a str> {
+        self.skip(before)?;
+        self.json.get(self.plain()?)
+    }
+
+    /// Reads all that follows the member `opaque`.
+    #[inline(always)]
+    pub(super) fn version(&mut self) -> Option<i32> {
+        let version = self.number_after(br#","serializeTypeCurrentRPC":"JSON","version":"#)?;
+        (self.rest == b"}").then_some(version)
     }
 
     /// Reads from the first name to the quote after the last value. The fields point into a copy of the
     /// header, and values with escapes are appended to that.
+    #[inline(always)]
     fn fields(&mut self) -> Option<Fields> {
         let mut text = String::with_capacity(2 * self.json.len());
         text.push_str(self.json);
@@ -89,7 +109,7 @@ impl Scanner<'_> {
             let name = self.plain()?;
             self.skip(br#"":""#)?;
             let mut value = self.plain()?;
-            if self.rest().first() == Some(&b'\\') {
+            if self.rest.first() == Some(&b'\\') {
                 let start = text.len();
                 text.push_str(&self.json[value]);
                 while let Some(separator) = self.separator() {
@@ -106,6 +126,7 @@ impl Scanner<'_> {
         }
     }
 
+    #[inline(always)]
     fn separator(&mut self) -> Option<char> {
         let after_key = self.skip(br"\u0001").map(|()| '\u{1}');
         after_key.or_else(|| self.skip(br"\u0002").map(|()| '\u{2}'))

@@ -69,7 +69,7 @@ pub(super) fn write<'a>(
 }
 
 #[inline(always)] // `before` is a constant, which is then copied without a call.
-fn put_number(out: &mut Vec<u8>, before: &str, number: i32) {
+pub(super) fn put_number(out: &mut Vec<u8>, before: &str, number: impl itoa::Integer) {
     out.extend_from_slice(before.as_bytes());
     out.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());
 }
@@ -77,14 +77,19 @@ fn put_number(out: &mut Vec<u8>, before: &str, number: i32) {
 #[inline(always)] // As `put_number`.
 fn put_text(out: &mut Vec<u8>, before: &str, text: &str) {
     out.extend_from_slice(before.as_bytes());
-    // Without an early end, the compiler tests many bytes at once.
-    let is_special = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
-    if text.bytes().fold(false, |found, byte| found | is_special(byte)) {
+    if needs_escapes(text.as_bytes()) {
         return serde_json::to_writer(out, text).expect("memory takes all");
     }
     out.push(b'"');
     out.extend_from_slice(text.as_bytes());
     out.push(b'"');
+}
+
+#[inline]
+pub(crate) fn needs_escapes(text: &[u8]) -> bool {
+    // Without an early end, the compiler tests many bytes at once.
+    let is_special = |byte: u8| (byte < b' ') | (byte == b'"') | (byte == b'\\');
+    text.iter().fold(false, |found, byte| found | is_special(*byte))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ pub mod frame;
 mod java_header;
 pub mod json;
 pub(crate) mod numbers;
+pub(crate) mod plain_send;
 pub mod properties;
 pub(crate) mod refusal;
 pub mod signature;

@@ -5,6 +5,7 @@
 
 use super::properties::{self, write};
 use bytes::BufMut;
+use ringmq::gateway::ID_PROPERTY;
 use ringmq::{Flush, Record};
 use ringmq_gateway_base::time::unix_ms;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,8 +20,6 @@ const STORE_IPV6: u32 = 32;
 pub(crate) const COMMITTED: u32 = 8;
 /// Longest text of properties: its length has 16 bits with a sign.
 const PROPERTIES_BYTES_MAX: usize = i16::MAX as usize;
-/// Property of RingMQ with the id of a message, which has its own field here.
-const ID_PROPERTY: &str = "RMQ_SYS_ID";
 /// Property of a copy that `ringmq mirror` made: which message it is a copy of.
 pub const MIRRORED: &str = "RMQ_SYS_MIRRORED";
 
@@ -130,7 +129,7 @@ fn read_host(text: &str) -> Option<SocketAddr> {
     text.parse().ok().or_else(ip)
 }
 
-fn put_host(out: &mut impl BufMut, host: SocketAddr) {
+fn put_host(out: &mut Vec<u8>, host: SocketAddr) {
     match host.ip() {
         IpAddr::V4(ip) => out.put_slice(&ip.octets()),
         IpAddr::V6(ip) => out.put_slice(&ip.octets()),
@@ -145,21 +144,27 @@ pub(crate) fn offset_id(host: SocketAddr, number: u64) -> String {
 
 /// The ids of several messages, joined by commas.
 pub(crate) fn offset_ids(host: SocketAddr, numbers: impl Iterator<Item = u64>) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    let digits = |byte: u8| [byte >> 4, byte & 15].map(|digit| DIGITS[usize::from(digit)]);
-    const ADDRESS_BYTES_MAX: usize = 20;
-    let mut address = [0; ADDRESS_BYTES_MAX];
-    let mut unused = &mut address[..];
-    put_host(&mut unused, host);
-    let address_bytes = ADDRESS_BYTES_MAX - unused.len();
-    let address = address.map(digits);
-    let id_bytes = 2 * (address_bytes + size_of::<u64>()) + 1;
-    let mut ids = Vec::with_capacity(numbers.size_hint().0 * id_bytes);
+    let mut ids = Vec::new();
     for number in numbers {
-        ids.extend_from_slice(address[..address_bytes].as_flattened());
-        ids.extend_from_slice(number.to_be_bytes().map(digits).as_flattened());
+        put_offset_id(&mut ids, host, number);
         ids.push(b',');
     }
     ids.pop();
     String::from_utf8(ids).expect("only digits and commas")
+}
+
+/// Appends an [`offset_id`].
+pub(crate) fn put_offset_id(out: &mut Vec<u8>, host: SocketAddr, number: u64) {
+    match host.ip() {
+        IpAddr::V4(ip) => put_hex(out, ip.octets()),
+        IpAddr::V6(ip) => put_hex(out, ip.octets()),
+    }
+    put_hex(out, u32::from(host.port()).to_be_bytes());
+    put_hex(out, number.to_be_bytes());
+}
+
+#[inline]
+fn put_hex<const BYTES: usize>(out: &mut Vec<u8>, bytes: [u8; BYTES]) {
+    let digit = |value: u8| b"0123456789ABCDEF"[usize::from(value)];
+    out.extend_from_slice(bytes.map(|byte| [digit(byte >> 4), digit(byte & 15)]).as_flattened());
 }

@@ -3,8 +3,8 @@
 
 use super::compressed::unpack;
 use super::fields::Fields;
-use super::frame::{Encoding, Frame, Header, Limits, take, write};
-use super::{java_header, json, properties};
+use super::frame::{Encoding, Frame, Header, Limits, RawFrame, take, write};
+use super::{java_header, json, plain_send, properties};
 use bytes::{Bytes, BytesMut};
 use std::io::Write;
 
@@ -134,9 +134,11 @@ fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
     ];
     let mut random = Random(3);
     let mut scanned = 0;
+    let mut sends = 0;
     for (frame, ..) in &SENDS[..2] {
         let sent = std::str::from_utf8(&frame[8..frame.len() - b"hello".len()]).unwrap();
         assert_eq!(java_header::scan(sent), Some(json::parse(sent.as_bytes()).unwrap()));
+        assert!(is_scanned_as_send(sent));
         for _ in 0..15_000 {
             let mut text = sent.to_owned();
             for _ in 0..=random.below(2) {
@@ -146,6 +148,7 @@ fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
                     text.replace_range(replaced, PIECES[random.below(PIECES.len())]);
                 }
             }
+            sends += usize::from(is_scanned_as_send(&text));
             if let Some(header) = java_header::scan(&text) {
                 assert_eq!(json::parse(text.as_bytes()), Ok(header), "{text}");
                 scanned += 1;
@@ -153,6 +156,31 @@ fn the_scanner_reads_a_header_as_the_json_parser_does_or_not_at_all() {
         }
     }
     assert!((2_000..28_000).contains(&scanned), "{scanned}");
+    assert!((1_000..scanned).contains(&sends), "{sends}");
+}
+
+/// If it is, asserts that the JSON parser finds the same.
+fn is_scanned_as_send(text: &str) -> bool {
+    let raw = RawFrame { encoding: Encoding::Json, header: text.as_bytes(), body: &[] };
+    if plain_send::scan(&raw).is_none() {
+        return false;
+    }
+    let Header { code, flag, opaque, fields, .. } = json::parse(raw.header).unwrap();
+    assert_eq!((code, flag, fields.get("f")), (310, 0, Some("0")), "{text}");
+    let parsed = plain_send::PlainSend {
+        encoding: Encoding::Json,
+        opaque,
+        topic: fields.text("b").unwrap(),
+        broker: fields.get("n").filter(|name| !name.is_empty()),
+        queue: fields.number("e").unwrap(),
+        born_ms: fields.number::<i64>("g").unwrap().max(0),
+        user_flag: fields.number("h").unwrap(),
+        properties: properties::read(fields.get("i").unwrap_or_default()).collect(),
+        is_batch: fields.is("m"),
+        body: &[],
+    };
+    assert_eq!(plain_send::scan(&raw), Some(parsed), "{text}");
+    true
 }
 
 #[test]

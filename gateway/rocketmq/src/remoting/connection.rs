@@ -27,6 +27,7 @@ use crate::signatures::{Sender, Senders, Unknown};
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
+use ringmq::gateway::{IdleTimer, WakeFilter};
 use ringmq_gateway_base::drops::{DropReason, Protocol};
 use ringmq_gateway_base::socket::{Visitor, idle_error, within};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
@@ -45,7 +46,7 @@ use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::task::coop::unconstrained;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 /// Room made for each read.
 const READ_BYTES: usize = 16 << 10;
@@ -276,11 +277,13 @@ async fn write(
     let limit = rocketmq.config.write_timeout;
     let mut waiting = Vec::with_capacity(FRAMES_TOGETHER);
     let mut responses = Vec::new();
+    let mut arrivals = WakeFilter::default();
     loop {
         // The link keeps the channel open. Fast responses need no waker: this task has written them.
         poll_fn(|context| {
             std::mem::swap(&mut responses, &mut lock(fast).responses);
-            let received = frames.poll_recv_many(context, &mut waiting, FRAMES_TOGETHER);
+            let received = arrivals
+                .poll(context, |it| frames.poll_recv_many(it, &mut waiting, FRAMES_TOGETHER));
             if responses.is_empty() { received.map(drop) } else { Poll::Ready(()) }
         })
         .await;
@@ -337,25 +340,29 @@ async fn read(
     let limits =
         Limits { frame_bytes: config.frame_bytes_max, header_bytes: config.header_bytes_max };
     let mut tasks = RequestTasks::new(rocketmq, link, room);
-    // Postponing one timer takes no lock, and wakes no thread.
-    let mut idle = pin!(sleep(config.idle_timeout));
+    let mut idle = IdleTimer::new(config.idle_timeout);
     let mut turn_bytes = 0;
     loop {
         let invalid = |error| io::Error::new(io::ErrorKind::InvalidData, error);
-        let mut unread = input.len();
-        while let Some(frame) = frame::take(&mut input, limits).map_err(invalid)? {
-            turn_bytes += std::mem::replace(&mut unread, input.len()) - input.len();
-            if frame.header.is_answer() {
-                // The client may answer too late, or what nobody asked.
-                if let Some(waits) = link.asked().remove(&frame.header.opaque) {
-                    let _ = waits.send(frame);
-                }
-                continue;
-            }
+        while let Some(raw) = frame::peek(&input, limits).map_err(invalid)? {
+            let bytes = raw.bytes();
+            turn_bytes += bytes;
             let order = &tasks.send_order;
-            let sent = poll_fn(|context| Poll::Ready(lock(fast).try_send(&frame, order, context)));
-            if !is_send(frame.header.code) || sent.await.is_none() {
-                tasks.start(frame).await;
+            let sent = poll_fn(|it| Poll::Ready(lock(fast).try_unparsed(&raw, order, it))).await;
+            if sent.is_some() {
+                bytes::Buf::advance(&mut input, bytes);
+            } else if let Some(frame) = frame::take(&mut input, limits).map_err(invalid)? {
+                if frame.header.is_answer() {
+                    // The client may answer too late, or what nobody asked.
+                    if let Some(waits) = link.asked().remove(&frame.header.opaque) {
+                        let _ = waits.send(frame);
+                    }
+                    continue;
+                }
+                let sent = poll_fn(|it| Poll::Ready(lock(fast).try_parsed(&frame, order, it)));
+                if !is_send(frame.header.code) || sent.await.is_none() {
+                    tasks.start(frame).await;
+                }
             }
             if turn_bytes >= TURN_BYTES {
                 turn_bytes = 0;
@@ -365,9 +372,7 @@ async fn read(
         // A buffer that doubles until a batch fits would copy it, and take a read for each step.
         let missing = frame::missing_bytes(&input).min(READ_AHEAD * input.len());
         input.reserve(missing.max(READ_BYTES));
-        if let Some(deadline) = tokio::time::Instant::now().checked_add(config.idle_timeout) {
-            idle.as_mut().reset(deadline);
-        }
+        idle.restart(config.idle_timeout);
         let mut reading = pin!(reader.read_buf(&mut input));
         let read = poll_fn(|context| {
             let read = reading.as_mut().poll(context);
@@ -375,7 +380,7 @@ async fn read(
                 return read;
             }
             turn_bytes = 0;
-            idle.as_mut().poll(context).map(|()| Err(idle_error()))
+            idle.poll_expired(context).map(|()| Err(idle_error()))
         });
         if read.await? == 0 {
             return Ok(());

@@ -6,6 +6,7 @@
 //! Invariant: a send is offered to the producer only when all earlier ones for its queue were accepted
 //! or have failed.
 
+use ringmq_schema::placement::fnv1a;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -13,6 +14,10 @@ use std::task::{Poll, Waker};
 
 /// A hash of the topic, and the number of the queue. A collision only orders more sends.
 pub(super) type QueueKey = (u64, i32);
+
+pub(super) fn key_of(topic: &str, queue: i32) -> QueueKey {
+    (fnv1a(topic.as_bytes()), queue)
+}
 
 /// The unfinished turns, by queue and sequence number.
 type Turns = BTreeMap<(QueueKey, u64), Option<Waker>>;

@@ -12,21 +12,22 @@ use super::{Refusal, named_broker};
 use crate::RocketMq;
 use crate::codec::batch::{BatchEntry, next_entry};
 use crate::codec::compressed::COMPRESSED;
-use crate::codec::fields::Text;
-use crate::codec::frame::{self, Encoding, Frame};
+use crate::codec::frame::{self, Encoding, Frame, RawFrame};
+use crate::codec::plain_send::{self, PlainSend, Properties};
 use crate::codec::properties::{self as names, Role};
-use crate::codec::stored::offset_ids;
-use crate::codec::{numbers, signature};
+use crate::codec::stored::{offset_ids, put_offset_id};
+use crate::codec::{json, numbers, signature};
 use crate::ports::Reached;
 use crate::remoting::connection::{Link, Running};
-use crate::remoting::send_order::SendOrder;
+use crate::remoting::send_order::{SendOrder, key_of};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use ringmq::gateway::{BuiltRecords, COMPRESSED_BYTES_MIN};
-use ringmq::{Delivery, Flush, SendReceipt};
+use ringmq::gateway::{BuiltRecords, COMPRESSED_BYTES_MIN, ID_PROPERTY, needs_id_property};
+use ringmq::{Delivery, Flush, MessageId, SendReceipt, SendStatus};
 use ringmq_gateway_base::users::Agent;
 use ringmq_schema::build::{MessageSpec, RecordBuilder};
 use ringmq_schema::produce;
+use smallvec::SmallVec;
 use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -69,8 +70,8 @@ struct PendingSend<'a> {
 struct PendingResponse {
     encoding: Encoding,
     opaque: i32,
-    /// Of a single message.
-    unique_key: Option<Text>,
+    /// Empty for a batch. Those of the Java client have up to 56 digits.
+    unique_key: SmallVec<[u8; 64]>,
     /// How far behind the first record each further one begins.
     record_starts: Vec<u32>,
 }
@@ -85,47 +86,71 @@ impl<'a> FastSends<'a> {
         FastSends { rocketmq, link, space, pending, to_flush, responses }
     }
 
-    /// Hands a send to the producer. `None`: nothing has happened, and it needs the general path.
-    pub(in crate::remoting) fn try_send(
+    /// Hands a request to the producer if it is a usual send of the Java client. `None`: nothing has
+    /// happened.
+    pub(in crate::remoting) fn try_unparsed(
+        &mut self,
+        frame: &RawFrame<'_>,
+        order: &SendOrder,
+        context: &mut Context<'_>,
+    ) -> Option<()> {
+        // A signature covers all fields.
+        if self.rocketmq.config.access {
+            return None;
+        }
+        self.try_send(plain_send::scan(frame).as_ref()?, None, order, context)
+    }
+
+    /// The same for any send. `None`: it needs the general path.
+    pub(in crate::remoting) fn try_parsed(
         &mut self,
         frame: &Frame,
         order: &SendOrder,
         context: &mut Context<'_>,
     ) -> Option<()> {
-        let header = Header::from_frame(&frame.header);
-        let is_batch = header.is_batch();
-        let topic = header.topic().ok()?;
+        self.try_send(&as_plain(frame)?, Some(frame), order, context)
+    }
+
+    fn try_send(
+        &mut self,
+        send: &PlainSend<'_>,
+        parsed: Option<&Frame>,
+        order: &SendOrder,
+        context: &mut Context<'_>,
+    ) -> Option<()> {
+        let topic = send.topic;
         // The topics for retries and dead letters begin with a percent sign.
-        if frame.header.is_one_way()
-            || topic.starts_with('%')
-            || header.flags().ok()? & (COMPRESSED | TRANSACTION) != 0
-            || !has_short_bodies(&frame.body, is_batch)
-            || !order.is_clear(|| send::queue_key(&frame.header))
+        if topic.starts_with('%')
+            || !has_short_bodies(send.body, send.is_batch)
+            || !order.is_clear(|| key_of(topic, send.queue))
         {
             return None;
         }
-        let queue = u32::try_from(header.queue_id().ok()?).ok()?;
-        let broker = named_broker(&frame.header).or(self.link.broker.as_deref())?;
+        let queue = u32::try_from(send.queue).ok()?;
+        let broker = send.broker.or(self.link.broker.as_deref())?;
         self.rocketmq.known_broker(broker)?;
         let _running = self.link.admit(self.rocketmq.config.requests_max).ok()?;
-        let _space = self.space.try_acquire_many(frame.body.len() as u32).ok()?;
-        let agent = self.agent(frame, &header, topic)?;
-        let (delivery, response) = SCRATCH.with_borrow_mut(|(builder, run)| {
+        let _space = self.space.try_acquire_many(send.body.len() as u32).ok()?;
+        let agent = match self.rocketmq.config.access {
+            true => self.signer(parsed?, send)?,
+            false => Arc::clone(&self.rocketmq.own),
+        };
+        let PlainSend { encoding, opaque, .. } = *send;
+        let mut response = PendingResponse { encoding, opaque, ..PendingResponse::default() };
+        let delivery = SCRATCH.with_borrow_mut(|(builder, run)| {
             run.clear();
             let mut writer = RecordWriter {
                 builder,
                 run,
                 born_host: &self.link.born_host,
-                born_ms: header.born_ms().ok()?,
+                born_ms: send.born_ms,
                 flush: None,
-                keys: Vec::new(),
-                properties: Vec::new(),
             };
-            let response = writer.request(frame, &header, is_batch)?;
+            writer.request(send, &mut response)?;
             let flush = writer.flush?;
             let count = response.record_starts.len() as u32 + 1;
             let records = BuiltRecords { run: writer.run, count, flush, topic, broker, queue };
-            Some((ringmq::gateway::forward(&agent.untyped, records, context)?, response))
+            ringmq::gateway::forward(&agent.untyped, records, context)
         })?;
         add_once(&mut self.to_flush, &agent);
         self.pending.push(PendingSend { delivery, agent, response, _running, _space });
@@ -133,18 +158,15 @@ impl<'a> FastSends<'a> {
     }
 
     /// Verifies the signature. Brokers check the rights and quotas of the agent's user.
-    fn agent(&self, frame: &Frame, header: &Header<'_>, topic: &str) -> Option<Arc<Agent>> {
-        if !self.rocketmq.config.access {
-            return Some(Arc::clone(&self.rocketmq.own));
-        }
+    fn signer(&self, frame: &Frame, send: &PlainSend<'_>) -> Option<Arc<Agent>> {
         // The signature costs more than all the rest, and the general path would verify it again.
-        if names::read(header.properties()).any(|(key, _)| names::role(key) == Role::Directive) {
+        if send.properties.iter().any(|(key, _)| names::role(key) == Role::Directive) {
             return None;
         }
         let signed = signature::of(&frame.header, &frame.body);
         let sender = pin!(self.link.senders.find(self.rocketmq, signed)).now_or_never()?.ok()?;
         // Only the general path conceals whether a topic exists.
-        sender.may_see(topic).then_some(sender.agent)
+        sender.may_see(send.topic).then_some(sender.agent)
     }
 
     /// Writes the responses that are due, and sends what has gathered. The connection's task calls it
@@ -172,6 +194,25 @@ impl<'a> FastSends<'a> {
     }
 }
 
+fn as_plain(frame: &Frame) -> Option<PlainSend<'_>> {
+    let header = Header::from_frame(&frame.header);
+    if frame.header.is_one_way() || header.flags().ok()? & (COMPRESSED | TRANSACTION) != 0 {
+        return None;
+    }
+    Some(PlainSend {
+        encoding: frame.header.encoding,
+        opaque: frame.header.opaque,
+        topic: header.topic().ok()?,
+        broker: named_broker(&frame.header),
+        queue: header.queue_id().ok()?,
+        born_ms: header.born_ms().ok()?,
+        user_flag: header.user_flag().ok()?,
+        properties: names::read(header.properties()).collect(),
+        is_batch: header.is_batch(),
+        body: &frame.body,
+    })
+}
+
 fn add_once(agents: &mut Vec<Arc<Agent>>, agent: &Arc<Agent>) {
     if !agents.iter().any(|known| Arc::ptr_eq(known, agent)) {
         agents.push(Arc::clone(agent));
@@ -196,41 +237,37 @@ struct RecordWriter<'a> {
     born_ms: i64,
     /// Of all messages so far.
     flush: Option<Flush>,
-    keys: Vec<&'a str>,
-    properties: Vec<(&'a str, &'a str)>,
 }
 
-impl<'a> RecordWriter<'a> {
-    fn request(
-        &mut self,
-        frame: &'a Frame,
-        header: &Header<'a>,
-        is_batch: bool,
-    ) -> Option<PendingResponse> {
-        let frame::Header { encoding, opaque, .. } = frame.header;
-        let mut response = PendingResponse { encoding, opaque, ..PendingResponse::default() };
-        if !is_batch {
-            let key = self.message(&frame.body, header.user_flag().ok()?, header.properties())?;
-            response.unique_key = Some(key.into());
-            return Some(response);
+impl RecordWriter<'_> {
+    fn request(&mut self, send: &PlainSend<'_>, response: &mut PendingResponse) -> Option<()> {
+        if !send.is_batch {
+            let key = self.message(send.body, send.user_flag, send.properties.iter().copied())?;
+            response.unique_key = SmallVec::from_slice(key.as_bytes());
+            return Some(());
         }
-        let mut rest: &[u8] = &frame.body;
+        let mut rest = send.body;
         // Growing would copy the records.
         self.run.reserve(rest.len() + rest.len() / 4);
         loop {
             let BatchEntry { body, flag, properties } = next_entry(&mut rest)?;
-            self.message(body, flag, std::str::from_utf8(properties).ok()?)?;
+            self.message(body, flag, names::read(std::str::from_utf8(properties).ok()?))?;
             if rest.is_empty() {
-                return Some(response);
+                return Some(());
             }
             response.record_starts.push(self.run.len() as u32);
         }
     }
 
     /// Appends a record, and returns its unique key. Only the producer can make an id without one.
-    fn message(&mut self, body: &[u8], flag: i32, properties: &'a str) -> Option<&'a str> {
-        self.keys.clear();
-        self.properties.clear();
+    fn message<'a>(
+        &mut self,
+        body: &[u8],
+        flag: i32,
+        sent: impl Iterator<Item = (&'a str, &'a str)>,
+    ) -> Option<&'a str> {
+        let mut keys = SmallVec::<[&str; 4]>::new();
+        let mut properties = Properties::new();
         let mut spec = MessageSpec {
             body,
             flag,
@@ -241,13 +278,17 @@ impl<'a> RecordWriter<'a> {
         };
         let mut unique_key = None;
         let mut flush = Flush::Default;
-        for (key, value) in names::read(properties) {
+        for (key, value) in sent {
             match names::role(key) {
                 Role::Tag => spec.tag = Some(value),
-                Role::Keys => self.keys.extend(names::keys(value)),
+                Role::Keys => keys.extend(names::keys(value)),
                 Role::Id if unique_key.is_none() => {
                     unique_key = Some(value);
-                    spec.message_id = ringmq::gateway::set_id(&mut self.properties, value).0;
+                    let id = MessageId::of(value);
+                    spec.message_id = id.0;
+                    if needs_id_property(id, value) {
+                        properties.push((ID_PROPERTY, value));
+                    }
                 }
                 Role::Group => spec.group = Some(value),
                 Role::Wait if value == "false" => {
@@ -255,15 +296,17 @@ impl<'a> RecordWriter<'a> {
                     spec.flush = produce::Flush::Async.0;
                 }
                 Role::Wait | Role::Receipt => {}
-                Role::Plain => self.properties.push((key, value)),
+                // The unique key replaces it.
+                Role::Plain if key == ID_PROPERTY && unique_key.is_none() => {}
+                Role::Plain => properties.push((key, value)),
                 Role::Id | Role::Directive => return None,
             }
         }
         if unique_key.is_none() || *self.flush.get_or_insert(flush) != flush {
             return None;
         }
-        spec.keys = &self.keys;
-        spec.properties = &self.properties;
+        spec.keys = &keys;
+        spec.properties = &properties;
         self.builder.append(self.run, 0, 0, &spec).ok()?;
         unique_key
     }
@@ -277,10 +320,24 @@ impl PendingResponse {
                 numbers::number(&id, &first.queue, broker.shards)
             })
         };
+        let host = SocketAddr::new(link.host, broker.port);
+        let key = Some(&*self.unique_key).filter(|key| !key.is_empty());
+        if let Some(key) = key
+            && self.encoding == Encoding::Json
+            && first.status == SendStatus::SendOk
+            && !json::needs_escapes(key)
+        {
+            let position = (first.queue.id, first.offset().unwrap_or(0));
+            let put_id = |out: &mut Vec<u8>| put_offset_id(out, host, number(&0));
+            return frame::append_head_with(out, Encoding::Json, 0, |out| {
+                plain_send::write_response(out, self.opaque, position, key, put_id);
+            });
+        }
+        let key = key.and_then(|key| std::str::from_utf8(key).ok());
         let starts = iter::once(&0).chain(&self.record_starts);
-        let ids = offset_ids(SocketAddr::new(link.host, broker.port), starts.map(number));
+        let ids = offset_ids(host, starts.map(number));
         let header = frame::Header::response(self.encoding, self.opaque, send::code(first.status));
-        send::with_response_fields(first, &ids, self.unique_key.as_deref(), |fields| {
+        send::with_response_fields(first, &ids, key, |fields| {
             frame::append_head(out, &header, fields.iter().copied(), 0);
         });
     }

@@ -13,7 +13,7 @@ use crate::codec::properties as names;
 use crate::codec::stored::{offset_id, offset_ids};
 use crate::queue;
 use crate::recall;
-use crate::remoting::send_order::QueueKey;
+use crate::remoting::send_order::{QueueKey, key_of};
 use bytes::Bytes;
 use ringmq::gateway::{
     COMPRESSED_BYTES_MIN, lenient, send_batch_in_turn, send_in_turn, unattended,
@@ -21,7 +21,6 @@ use ringmq::gateway::{
 use ringmq::{ErrorKind, Message, Queue, SendReceipt, SendStatus};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
 use ringmq_schema::names::RETRY_PREFIX;
-use ringmq_schema::placement::fnv1a;
 use std::str::FromStr;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -164,7 +163,7 @@ impl<'a> Header<'a> {
 /// The queue in whose order a send takes its turn.
 pub(in crate::remoting) fn queue_key(header: &frame::Header) -> QueueKey {
     let header = Header::from_frame(header);
-    (fnv1a(header.topic().unwrap_or_default().as_bytes()), header.queue_id().unwrap_or(-1))
+    key_of(header.topic().unwrap_or_default(), header.queue_id().unwrap_or(-1))
 }
 
 /// Waits until the producer has the connection's earlier sends to the same queue.
