@@ -6,7 +6,7 @@ use super::remoting::topic;
 use super::signatures::{Key, signed, with_signature};
 use crate::access::users::{Guarded, password};
 use ringmq::access::{AccessKey, Action, Rule, UserSpec};
-use ringmq::{Record, TopicSpec};
+use ringmq::{Client, Record, TopicSpec};
 use ringmq_tests::random::Random;
 use ringmq_tests::remoting::{Answer, Remoting, gateway_arguments};
 use ringmq_tests::server::{Process, binary};
@@ -26,8 +26,22 @@ const FAST: &str = "0";
 const GENERAL: &str = "8";
 const PROPERTIES: &str = "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}WAIT\u{1}true\u{2}";
 
-fn plain_fields(path: &str) -> [(&str, &str); 6] {
-    [("b", "t"), ("e", "0"), ("f", path), ("g", "1"), ("h", "0"), ("i", PROPERTIES)]
+/// As the Java client writes them.
+fn plain_fields(path: &str) -> [(&str, &str); 12] {
+    [
+        ("a", "p"),
+        ("b", "t"),
+        ("c", "TBW102"),
+        ("d", "4"),
+        ("e", "0"),
+        ("f", path),
+        ("g", "1"),
+        ("h", "0"),
+        ("i", PROPERTIES),
+        ("j", "0"),
+        ("k", "false"),
+        ("m", "false"),
+    ]
 }
 
 fn batch_entry(body: &[u8], flag: i32, properties: &str) -> Vec<u8> {
@@ -82,7 +96,7 @@ fn any_body(random: &mut Random) -> Vec<u8> {
 }
 
 /// Sends the request of a seed. The name of its producer group says which it is.
-fn any_send(to: &mut Remoting, key: &Key, seed: u64, path: &str) -> Answer {
+fn any_send(to: &mut Remoting, key: Option<&Key>, seed: u64, path: &str) -> Answer {
     let random = &mut Random::new(seed);
     let code = *random.pick(&[SEND, SEND, SEND_LONG, SEND_BATCH]);
     let is_batch = code == SEND_BATCH || random.once_in(8);
@@ -102,18 +116,25 @@ fn any_send(to: &mut Remoting, key: &Key, seed: u64, path: &str) -> Answer {
     };
     let fields = [
         ("a", "producerGroup", group.as_str()),
-        ("b", "topic", mostly(["t", "t"], ["read-only", "hidden"])),
+        ("b", "topic", mostly(["t", "t"], key.map_or(["t", "t"], |_| ["read-only", "hidden"]))),
+        ("c", "defaultTopic", "TBW102"),
+        ("d", "defaultTopicQueueNums", "4"),
         ("e", "queueId", mostly(["0", "1"], ["2", "x"])),
         ("f", "sysFlag", path),
         ("g", "bornTimestamp", mostly(["1797952413333", "0"], ["-5", ""])),
         ("h", "flag", mostly(["0", "-7"], ["2147483647", "2147483648"])),
         ("i", "properties", properties.as_str()),
+        ("j", "reconsumeTimes", "0"),
+        ("k", "unitMode", "false"),
         ("m", "batch", if is_batch { "true" } else { "false" }),
         ("n", "bname", mostly(["a", ""], ["a", "other"])),
     ];
     let fields =
         fields.map(|(short, long, value)| (if code == SEND_LONG { long } else { short }, value));
-    signed(to, key, code, &fields, &body)
+    match key {
+        Some(key) => signed(to, key, code, &fields, &body),
+        None => to.call(code, &fields, &body),
+    }
 }
 
 /// All of a record except where and when it is stored.
@@ -123,21 +144,17 @@ fn content(it: &Record) -> String {
     format!("{:?}", (labels, birth, it.flag(), it.flush(), it.stored_bytes(), it.body()))
 }
 
-/// A gateway with access control that logs each request on the general path.
-fn tracing_gateway(cluster: &Guarded) -> Process {
-    let key = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
-    let flags = ["--access=on", &key, "--send-timeout=30 s"];
+/// A gateway that logs each request on the general path.
+fn tracing_gateway(site: &Site, flags: &[&str]) -> Process {
     let mut command = Command::new(binary("ringmq-gateway"));
-    command.args(gateway_arguments(&cluster.site.namesrv(), &flags));
+    command.args(gateway_arguments(&site.namesrv(), flags));
     command.env("RINGMQ_LOG", "warn,ringmq_gateway_rocketmq::remoting::handlers=trace");
     Process::try_run("gateway", command).unwrap()
 }
 
-#[test]
-fn both_paths_give_equal_records_and_responses() {
-    let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 400, 5_000);
-    let cluster = Guarded::start();
-    let _broker = cluster.broker("a").start();
+/// Creates the user `shop`, who may publish to `t`. Returns an administrator, the user's key, and a
+/// tracing gateway.
+fn with_user(cluster: &Guarded, send_timeout: &str) -> (Client, Key, Process) {
     cluster.first_user();
     let runtime = cluster.site.runtime();
     let key: Key = ("shop-key".to_owned(), "shop-secret".to_owned());
@@ -156,12 +173,22 @@ fn both_paths_give_equal_records_and_responses() {
         admin.create_access_key("shop", &access_key).await.unwrap();
         root
     });
-    let mut gateway = tracing_gateway(&cluster);
+    let key_file = format!("--cluster-key-file={}", cluster.site.folder().join("key").display());
+    let flags = ["--access=on", &key_file, "--send-timeout", send_timeout];
+    (root, key, tracing_gateway(&cluster.site, &flags))
+}
+
+#[test]
+fn both_paths_give_equal_records_and_responses() {
+    let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 400, 5_000);
+    let cluster = Guarded::start();
+    let _broker = cluster.broker("a").start();
+    let (root, key, mut gateway) = with_user(&cluster, "30 s");
     let mut broker = Remoting::connect(gateway.address()).of_topic("t");
     eventually("the user may send", || {
         signed(&mut broker, &key, SEND, &plain_fields(FAST), b"").code == 0
     });
-    let both = |seed| [GENERAL, FAST].map(|path| any_send(&mut broker, &key, seed, path));
+    let both = |seed| [GENERAL, FAST].map(|path| any_send(&mut broker, Some(&key), seed, path));
     let responses: Vec<[Answer; 2]> = (0..seeds).map(both).collect();
     for (code, body) in [(SEND, b"1".to_vec()), (SEND_BATCH, batch_entry(b"1", 0, PROPERTIES))] {
         let send = |fields: &[(&str, &str)]| broker.call(code, fields, &body);
@@ -169,10 +196,39 @@ fn both_paths_give_equal_records_and_responses() {
         assert_eq!(altered.code, NO_PERMISSION);
         assert_eq!(broker.call(code, &plain_fields(FAST), &body).code, NO_PERMISSION);
     }
+    let fast_counts = assert_equal_outcomes(&cluster.site, &root, responses, &gateway.end());
+    let [refused, singles, batches] = fast_counts;
+    assert!(refused > 0 && singles > seeds / 4 && batches > seeds / 40, "{fast_counts:?}");
+}
 
-    let log = gateway.end();
+/// Only unsigned sends are read without a list of their fields.
+#[test]
+fn both_paths_agree_without_access_control() {
+    let seeds = ringmq_tests::rounds("TEST_SEND_SEEDS", 300, 5_000);
+    let folder = tempfile::tempdir().unwrap();
+    let site = Site::of(folder.path(), &["a"], &[]);
+    let client = site.runtime().block_on(site.client());
+    site.runtime().block_on(client.admin().create_topic(TopicSpec::new("t").queues(2))).unwrap();
+    let mut gateway = tracing_gateway(&site, &["--send-timeout=30 s"]);
+    let mut broker = Remoting::connect(gateway.address()).of_topic("t");
+    assert_eq!(broker.call(SEND, &plain_fields(FAST), b"").code, 0);
+    let both = |seed| [GENERAL, FAST].map(|path| any_send(&mut broker, None, seed, path));
+    let responses = (0..seeds).map(both).collect();
+    let [_, singles, _] = assert_equal_outcomes(&site, &client, responses, &gateway.end());
+    assert!(singles > seeds / 4, "{singles}");
+}
+
+/// Compares the two sends of each seed. Returns how many refusals by the broker, single messages and
+/// batches took the fast path.
+fn assert_equal_outcomes(
+    site: &Site,
+    root: &Client,
+    responses: Vec<[Answer; 2]>,
+    log: &str,
+) -> [u64; 3] {
+    let runtime = site.runtime();
     let shards = runtime.block_on(root.admin().brokers()).unwrap()[0].shards;
-    let queues = runtime.block_on(read_topic(&root, "t"));
+    let queues = runtime.block_on(read_topic(root, "t"));
     let mut stored = 1;
     let mut outcome = |mut response: Answer| {
         let Some(ids) = response.fields.remove("msgId") else { return (response, Vec::new()) };
@@ -191,7 +247,6 @@ fn both_paths_give_equal_records_and_responses() {
     };
     let general_sends: BTreeSet<&str> =
         log.split("\"path-").filter_map(|rest| rest.split('.').next()).collect();
-    // Of refusals by the broker, single messages and batches.
     let mut fast_counts = [0; 3];
     for (seed, [general, fast]) in responses.into_iter().enumerate() {
         let fast = outcome(fast);
@@ -201,8 +256,42 @@ fn both_paths_give_equal_records_and_responses() {
         fast_counts[fast.1.len().min(2)] += u64::from(!is_general(FAST));
     }
     assert_eq!(queues.values().map(Vec::len).sum::<usize>(), stored, "nothing else is stored");
-    let [refused, singles, batches] = fast_counts;
-    assert!(refused > 0 && singles > seeds / 4 && batches > seeds / 40, "{fast_counts:?}");
+    fast_counts
+}
+
+#[test]
+fn a_users_quotas_apply_on_the_fast_path() {
+    let cluster = Guarded::start();
+    let _broker = cluster.broker("a").start();
+    let (root, key, mut gateway) = with_user(&cluster, "2 s");
+    let connect = || Remoting::connect(gateway.address()).of_topic("t");
+    let mut broker = connect();
+    let mut sent = 0;
+    // The body and the producer group name each send.
+    let mut send = |to: &mut Remoting| {
+        sent += 1;
+        let name = format!("send-{sent}.");
+        let mut fields = plain_fields(FAST);
+        fields[0] = ("a", name.as_str());
+        let response = signed(to, &key, SEND, &fields, name.as_bytes());
+        (name, response)
+    };
+    eventually("the user may send", || send(&mut broker).1.code == 0);
+    // One record uses up the quota of minutes.
+    cluster.ok(&["user", "alter", "shop", "--max-bytes-in=1", "--max-connections=1"]);
+    let mut last = None;
+    eventually("the quota is used up", || last.insert(send(&mut broker)).1.code == SYSTEM_BUSY);
+    let (throttled, response) = last.take().unwrap();
+    assert!(response.remark.contains("--max-bytes-in"), "{response:?}");
+    eventually("a second connection is refused", || {
+        last.insert(send(&mut connect())).1.remark.contains("connections to this gateway")
+    });
+    let refused = [throttled, last.unwrap().0];
+
+    let log = gateway.end();
+    assert!(log.contains("send-") && !log.contains(&refused[0]), "it took the fast path");
+    let queues = cluster.site.runtime().block_on(read_topic(&root, "t"));
+    assert!(queues[&0].iter().all(|it| refused.iter().all(|name| it.body() != name.as_bytes())));
 }
 
 #[test]
