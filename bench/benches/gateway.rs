@@ -7,8 +7,8 @@
 //! The counted process has the gateway, and a client that repeats one frame. The broker is real, and
 //! runs in the process that counts. Messages have a body of 1 KiB, a key and a tag.
 //!
-//! A send has the header that the Java client 5.3.3 wrote on a host with IPv6. Its unique key has 56
-//! digits, and is hashed with SHA-1. With IPv4 it has 32, which are the message id.
+//! A send has the header that the Java client 5.3.3 wrote. On a host with IPv4, its unique key has 32
+//! digits, which are the message id. With IPv6 it has 56, and is hashed with SHA-1.
 #![allow(clippy::unwrap_used, clippy::expect_used)] // A failure here is the benchmark's.
 
 #[path = "../../broker/core/benches/counting/mod.rs"]
@@ -32,11 +32,12 @@ const REQUESTS: usize = 400;
 const BATCH: usize = 100;
 const IN_FLIGHT: usize = 32;
 const PIPELINED: &str = "send, 32 in flight";
+const IPV6: &str = "send, IPv6";
 const PULLED: usize = 32;
 /// With the messages of one request. The pull reads the first messages that were sent, so it runs
 /// while the broker has them in memory.
 const PATHS: [(&str, usize); 5] =
-    [("send", 1), ("pull", PULLED), ("batch", BATCH), ("send, IPv4", 1), (PIPELINED, IN_FLIGHT)];
+    [("send", 1), ("pull", PULLED), ("batch", BATCH), (IPV6, 1), (PIPELINED, IN_FLIGHT)];
 const BODY: [u8; 1024] = [7; 1024];
 /// Sends `hello` to queue 0 of the topic `T` on `broker-a`.
 const CAPTURED: &[u8] = include_bytes!("../../gateway/rocketmq/tests/frames/send-5.3.3.bin");
@@ -118,7 +119,8 @@ async fn serve(path: &str, times: usize, namesrv: &str) {
 }
 
 fn request(path: &str) -> Vec<u8> {
-    let send = std::str::from_utf8(&CAPTURED[8..CAPTURED.len() - "hello".len()]).unwrap();
+    let captured = std::str::from_utf8(&CAPTURED[8..CAPTURED.len() - "hello".len()]).unwrap();
+    let send = &captured.replace("FD000000000000000000000000000002", "7F000001");
     let to_queue = |queue: usize| send.replace(r#""e":"0""#, &format!(r#""e":"{queue}""#));
     let pull = json!({
         "consumerGroup": "billing", "topic": "T", "queueId": "0", "queueOffset": "0",
@@ -127,7 +129,7 @@ fn request(path: &str) -> Vec<u8> {
     });
     match path {
         "send" => frame(send, &BODY),
-        "send, IPv4" => frame(&send.replace("FD000000000000000000000000000002", "7F000001"), &BODY),
+        IPV6 => frame(captured, &BODY),
         PIPELINED => (0..IN_FLIGHT).flat_map(|index| frame(&to_queue(index % 8), &BODY)).collect(),
         "batch" => {
             let mut header: Value = serde_json::from_str(send).unwrap();
