@@ -41,6 +41,9 @@
 //! `log-format-9-staging` is of 0.4.0. Of the 7 messages in `orders`, the last 5 are only in the staging ring, which has wrapped
 //! around. The group `billing` is orderly, and the user `ann` has a time of creation.
 //!
+//! `log-format-9-delayed-halves` is of 0.4.0. `orders` has three pairs of delayed half messages: open in a snapshot, committed,
+//! and open after the snapshot. One of each pair was due soon after the kill, and the other is due in 2100.
+//!
 //! What a release stores in another way is added here.
 #![allow(clippy::unwrap_used)] // A failure here is the test's.
 
@@ -338,6 +341,28 @@ fn a_directory_with_a_staging_ring_opens_whole() {
         assert!(bodies == Vec::from_iter(sent), "{} of 7 orders are there", bodies.len());
         assert!(client.admin().describe_group("billing").await.unwrap().settings.orderly);
         assert_eq!(client.admin().users("ann").await.unwrap().len(), 1);
+    });
+}
+
+#[test]
+fn a_directory_with_delayed_half_messages_opens_whole() {
+    opens_whole("log-format-9-delayed-halves", async |client| {
+        let admin = client.admin();
+        wait_for_topic(client, "orders").await;
+        let open = admin.open_transactions(100).await.unwrap();
+        assert_eq!(open.len(), 4);
+        for one in open {
+            admin.commit_transaction(&one.id).await.unwrap();
+        }
+        let begun = Instant::now();
+        while read_topic(client, "orders").await.values().flatten().count() < 3 {
+            assert!(begun.elapsed() < PATIENCE, "delayed messages do not come");
+        }
+        let mut bodies: Vec<String> =
+            read_topic(client, "orders").await[&0].iter().map(text).collect();
+        bodies.sort_unstable();
+        assert_eq!(bodies, ["committed soon", "open soon", "snapshot soon"]);
+        assert_eq!(admin.pending_messages(Some("orders"), 100).await.unwrap().messages.len(), 3);
     });
 }
 
