@@ -263,7 +263,12 @@ public final class Traffic {
         consumers.forEach(DefaultMQPushConsumer::shutdown);
         consumers.clear();
         for (String group : TOPICS.keySet()) {
-            committed.put(group, admin.examineConsumeStats(group, TOPICS.get(group)).getOffsetTable());
+            committed.put(group, new HashMap<>());
+            // The call for all brokers sends a request that 4.x does not know.
+            for (var broker : admin.examineTopicRouteInfo(TOPICS.get(group)).getBrokerDatas()) {
+                var stats = admin.examineConsumeStats(broker.selectBrokerAddr(), group, TOPICS.get(group), PATIENCE_MS);
+                committed.get(group).putAll(stats.getOffsetTable());
+            }
         }
     }
 
