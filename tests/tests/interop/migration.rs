@@ -13,6 +13,9 @@ use ringmq_tests::{rounds, say};
 use std::path::PathBuf;
 
 /// The user of `Traffic.java`, short retries, and POP for the consumers that leave the choice to the broker.
+///
+/// Brokers poll routes often, because a consumer abandons its pops while they disagree on its assignment. Up to
+/// 5.2.0, RocketMQ never redelivers a message that was stored during such a pop (apache/rocketmq#7914).
 const SETTINGS: &str = r#"authenticationEnabled=true
 authorizationEnabled=true
 authenticationProvider=org.apache.rocketmq.auth.authentication.provider.DefaultAuthenticationProvider
@@ -23,6 +26,7 @@ initAuthenticationUser={"username":"mover","password":"12345678"}
 innerClientAuthenticationCredentials={"accessKey":"mover","secretKey":"12345678"}
 messageDelayLevel=1s 2s 3s 15s 15s 15s 15s 15s 15s 15s 15s 15s 15s 15s 15s 15s 15s 2h
 defaultMessageRequestMode=POP
+loadBalancePollNameServerInterval=100
 recallMessageEnable=true
 "#;
 
@@ -106,6 +110,10 @@ pub(super) fn migrate(release: &str, servers: PathBuf) {
     let last = check("stop --wait 2m");
     expect(&last, 0, if has_users { "1 users of the source" } else { "safe to stop" });
     assert_eq!(mirror.terminate(), Some(0));
+    let pop_log = std::fs::read_to_string(folder.path().join("old/logs/rocketmqlogs/pop.log"));
+    for line in pop_log.unwrap_or_default().lines().filter(|it| it.contains("from last epoch")) {
+        say(format_args!("RocketMQ itself has dropped a popped message: {line}"));
+    }
     drop(old);
 
     traffic.ask("pause");
