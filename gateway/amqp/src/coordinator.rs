@@ -1,6 +1,7 @@
 //! What clients ask the coordinator of transactions.
 
 use super::codec::{self, Malformed};
+use super::sections::{Body, Sections};
 use bytes::Bytes;
 use fe2o3_amqp_types::messaging::AmqpValue;
 use fe2o3_amqp_types::transaction::{Declare, Discharge};
@@ -15,11 +16,13 @@ pub(super) enum Request {
 impl Request {
     /// Reads the message of a request.
     pub(super) fn read(payload: Bytes) -> Result<Request, Malformed> {
-        if let Ok(AmqpValue(Discharge { txn_id, fail })) = codec::read(&payload) {
+        let unknown = Malformed::new("the coordinator does not know this request");
+        let Body::Other(body) = Sections::read(payload)?.body else { return Err(unknown) };
+        if let Ok(AmqpValue(Discharge { txn_id, fail })) = codec::read(&body) {
             return Ok(Request::Discharge(txn_id.into_vec().into(), fail == Some(true)));
         }
-        let declare = codec::read::<AmqpValue<Declare>>(&payload).map(|_| Request::Declare);
-        declare.map_err(|_| Malformed::new("the coordinator does not know this request"))
+        let declare = codec::read::<AmqpValue<Declare>>(&body).map(|_| Request::Declare);
+        declare.map_err(|_| unknown)
     }
 }
 

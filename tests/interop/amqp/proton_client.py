@@ -7,6 +7,7 @@ import sys
 import uuid
 
 from proton import Message, char, decimal32, float32, int32, symbol, timestamp, ubyte, uint, ulong, ushort
+from proton.handlers import TransactionHandler
 from proton.reactor import Selector
 from proton.utils import BlockingConnection, SyncRequestResponse
 
@@ -77,8 +78,35 @@ def request_reply(producing, consuming):
     assert (client.response.body, client.response.correlation_id) == ("pong", "1")
 
 
+class TransactionEvents(TransactionHandler):
+    last = None
+
+    def on_transaction_declared(self, event):
+        self.last = "declared"
+
+    def on_transaction_aborted(self, event):
+        self.last = "abort"
+
+    def on_transaction_committed(self, event):
+        self.last = "commit"
+
+
+def transactions(producing, consuming):
+    """Its requests to the coordinator have a header, and symbolic descriptors."""
+    sender = producing.create_sender("transacted")
+    events = TransactionEvents()
+    for ending in ("abort", "commit"):
+        transaction = producing.container.declare_transaction(producing.conn, handler=events)
+        producing.wait(lambda: events.last == "declared", timeout=PATIENCE)
+        delivery = transaction.send(sender.link, Message(body=ending))
+        producing.wait(lambda sent=delivery: sent.remote_state, timeout=PATIENCE)
+        getattr(transaction, ending)()
+        producing.wait(lambda expected=ending: events.last == expected, timeout=PATIENCE)
+    assert take(consuming.create_receiver("transacted")).body == "commit"
+
+
 def main():
-    for scenario in (bare_message, selector, fifo, request_reply):
+    for scenario in (bare_message, selector, fifo, request_reply, transactions):
         connections = [BlockingConnection(address, timeout=PATIENCE) for address in sys.argv[1:3]]
         scenario(*connections)
         for connection in connections:
