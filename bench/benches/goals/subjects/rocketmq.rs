@@ -153,7 +153,8 @@ impl Bare {
     fn connect(address: std::net::SocketAddr) -> anyhow::Result<Bare> {
         let fields = serde_json::json!({
             "a": "added", "b": "ready", "c": "TBW102", "d": "8", "e": "0", "f": "0", "g": "1", "h": "0",
-            "i": "WAIT\u{1}false\u{2}", "j": "0", "k": "false"
+            "i": "UNIQ_KEY\u{1}7F0000010E9830946E096F69EE940000\u{2}WAIT\u{1}false\u{2}",
+            "j": "0", "k": "false", "m": "false", "n": "broker-a"
         });
         let header = serde_json::json!({
             "code": 310, "extFields": fields, "flag": 0, "language": "JAVA", "opaque": 1,
