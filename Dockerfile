@@ -15,5 +15,5 @@ RUN install -d -o 10001 -g 10001 /data
 USER 10001:10001
 WORKDIR /data
 VOLUME /data
-EXPOSE 9876 10911 10921 8081 1883 5672 8082 5557
+EXPOSE 9876 10911 10921 8081 1883 5672 8082 8083 5557
 CMD ["ringmq", "dev", "--data", "/data", "--listen", "0.0.0.0", "--insecure"]

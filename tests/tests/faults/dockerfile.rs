@@ -79,7 +79,7 @@ impl Image {
             "WORKDIR" => self.folder = rest.to_owned(),
             "ENV" => self.environment.extend(words()),
             "VOLUME" => self.volumes.extend(words()),
-            "EXPOSE" => assert_eq!(rest, "9876 10911 10921 8081 1883 5672 8082 5557"),
+            "EXPOSE" => assert_eq!(rest, "9876 10911 10921 8081 1883 5672 8082 8083 5557"),
             "CMD" => self.command = serde_json::from_str(rest).unwrap(),
             _ => panic!("the test does not know {instruction}"),
         }
