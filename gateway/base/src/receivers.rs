@@ -35,14 +35,28 @@ pub struct Subscription {
 /// Why a client cannot receive.
 #[derive(Debug, thiserror::Error)]
 pub enum NoReceiver {
-    #[error("clients receive for {0} groups and topics, which is the limit")]
+    #[error(
+        "clients use {0} combinations of user, group, topic, filter and invisible time, which is the \
+         limit (receivers_max); unused ones expire after client_expiry"
+    )]
     Full(usize),
     #[error(transparent)]
     Cluster(#[from] Error),
 }
 
-/// Agent, group, topic, filter and whether it is one of tags, and for how long messages are hidden.
-type Key = (Arc<str>, String, String, (String, bool), Duration);
+/// Requests with the same key share a consumer.
+#[derive(Clone, PartialEq, Eq, Hash)]
+struct Key {
+    agent: Arc<str>,
+    group: String,
+    topic: String,
+    expression: String,
+    /// A tag can look like SQL.
+    is_tags: bool,
+    invisible: Duration,
+    /// It applies again after the group was deleted.
+    is_from_last: bool,
+}
 
 /// A consumer that clients share.
 #[derive(Clone)]
@@ -117,12 +131,18 @@ impl Receivers {
         agent: &Agent,
         subscription: &Subscription,
     ) -> std::result::Result<SharedConsumer, NoReceiver> {
-        let Subscription { group, topic, filter, invisible, .. } = subscription;
+        let Subscription { group, topic, filter, invisible, from } = subscription;
         filter.check()?;
-        let who = Arc::clone(&agent.name);
         let expression = filter.expression();
-        let is_tags = *filter == Filter::tags(&expression);
-        let key = (who, group.clone(), topic.clone(), (expression, is_tags), *invisible);
+        let key = Key {
+            agent: Arc::clone(&agent.name),
+            group: group.clone(),
+            topic: topic.clone(),
+            is_tags: *filter == Filter::tags(&expression),
+            expression,
+            invisible: *invisible,
+            is_from_last: *from == Some(ConsumeFrom::Last),
+        };
         let cell = {
             let (mut all, max) = (self.lock(), base.config.receivers_max);
             if all.len() >= max && !all.contains_key(&key) {
@@ -154,7 +174,7 @@ impl Receivers {
 
     /// Closes the consumers of a group that has no clients any more.
     pub fn close_group(&self, group: &str) {
-        self.close(|(_, of, ..), _| of == group);
+        self.close(|key, _| key.group == group);
     }
 
     fn close(&self, ends: impl Fn(&Key, &Receiver) -> bool) {

@@ -12,10 +12,13 @@ pub fn read_request(bytes: &[u8]) -> bool {
     drop(access::read_basic(credentials));
     let Ok(uri) = Uri::try_from(url) else { return false };
     let read = Operation::parse(&Method::POST, &uri).and_then(|operation| match operation {
-        Operation::Send(options) => Ok(vec![options.message(body.to_vec())]),
-        Operation::SendBatch(options) => options.batch(body),
-        Operation::Receive(_) => Ok(Vec::new()),
-        Operation::Settle { .. } => receive::read_handles(body).map(|_| Vec::new()),
+        Operation::Send(options) => {
+            drop(options.message(body.to_vec()));
+            Ok(())
+        }
+        Operation::SendBatch(options) => options.batch(body).map(drop),
+        Operation::Receive(_) => Ok(()),
+        Operation::Settle { .. } => receive::read_handles(body).map(drop),
     });
     read.map_err(Problem::into_response).is_ok()
 }

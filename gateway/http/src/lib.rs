@@ -27,3 +27,13 @@ pub use connection::HttpApi;
 fn to_json(value: &impl serde::Serialize) -> String {
     serde_json::to_string(value).expect("strings and numbers always serialise") + "\n"
 }
+
+/// A body without the byte-order mark that tools on Windows write.
+fn json_text(body: &[u8]) -> problem::Result<&[u8]> {
+    match body {
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
+            Err(problem::Problem::bad_request("the body is UTF-16: send JSON as UTF-8"))
+        }
+        [0xef, 0xbb, 0xbf, text @ ..] | text => Ok(text),
+    }
+}

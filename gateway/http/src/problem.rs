@@ -134,6 +134,13 @@ impl From<Error> for Problem {
             (Kind::Unknown | Kind::StoredWeaker, _) => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::BAD_GATEWAY,
         };
+        if error.kind() == Kind::BadReceipt {
+            let why = "its message was acknowledged, released or redelivered, or belongs to another group";
+            return Problem::new(
+                status,
+                format!("the receipt handle {} is outdated: {why}", error.target()),
+            );
+        }
         let retry_after_s =
             error.retry_after().map_or(1, |pause| pause.as_secs_f64().ceil() as u64);
         Problem { retry_after_s, ..Problem::new(status, error) }

@@ -6,20 +6,23 @@
 use crate::access::Caller;
 use crate::problem::{Problem, Result};
 use crate::query::Query;
-use crate::to_json;
+use crate::{json_text, to_json};
 use futures_util::future::join_all;
 use hyper::StatusCode;
-use ringmq::gateway::{Foreign, Holder, nack};
+use ringmq::gateway::{Foreign, Holder, known_queues, nack};
 use ringmq::{ConsumeFrom, Filter, GroupAccess, ReceiptHandle, Received};
 use ringmq_gateway_base::Base;
 use ringmq_gateway_base::invisible::INVISIBLE;
-use ringmq_gateway_base::receivers::Subscription;
+use ringmq_gateway_base::receivers::{SharedConsumer, Subscription};
 use ringmq_gateway_base::stalls::LARGE_BYTES;
+use ringmq_gateway_base::users::Agent;
 use ringmq_inspect::record_json::{JsonRecord, SCHEMA};
+use ringmq_schema::error::Status;
 use ringmq_schema::limits::POP_RECORDS_MAX;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// As for `ringmq group pop`.
@@ -89,16 +92,19 @@ impl Receive {
     }
 
     pub(crate) fn invisible(query: &Query) -> Result<Duration> {
-        Ok(query.duration("invisible")?.unwrap_or(INVISIBLE))
+        let time = Some(query.duration("invisible")?.unwrap_or(INVISIBLE));
+        time.filter(|time| time.as_millis() > 0).ok_or_else(|| {
+            Problem::bad_request("the invisible time is 0; use release to redeliver at once")
+        })
     }
 
     pub(crate) async fn run(&self, base: &Base, caller: &mut Caller) -> Result<String> {
-        let consumer = base.receivers.get(base, &caller.agent, &self.subscription).await?;
-        let mut received = tokio::select! {
+        let agent = Arc::clone(&caller.agent);
+        let (consumer, mut received) = tokio::select! {
             biased;
             problem = caller.revoked() => return Err(problem),
-            () = base.stops() => Vec::new(),
-            received = consumer.receive(self.max, self.wait.min(base.config.poll_max)) => received?,
+            () = base.stops() => return Ok(write(&[])),
+            polled = self.poll(base, &agent) => polled?,
         };
         let mut bytes = 0;
         let exceeding = received.iter().position(|message| {
@@ -110,6 +116,25 @@ impl Receive {
         }
         let writing = pin!(async move { write(&received) });
         Ok(base.figures.stalls.aside(bytes > LARGE_BYTES, writing).await)
+    }
+
+    /// Gives the same result whether or not its consumer has outlived a deleted group or topic.
+    async fn poll(&self, base: &Base, agent: &Agent) -> Result<(SharedConsumer, Vec<Received>)> {
+        let Subscription { group, topic, .. } = &self.subscription;
+        let wait = self.wait.min(base.config.poll_max);
+        let mut consumer = base.receivers.get(base, agent, &self.subscription).await?;
+        let received = match consumer.receive(self.max, wait).await {
+            Err(error) if error.status() == Some(Status::UnknownGroup) => {
+                base.receivers.close_group(group);
+                consumer = base.receivers.get(base, agent, &self.subscription).await?;
+                consumer.receive(self.max, wait).await?
+            }
+            received => received?,
+        };
+        if received.is_empty() && known_queues(&agent.client, &topic.as_str().into()).is_empty() {
+            agent.admin.route(topic).await?;
+        }
+        Ok((consumer, received))
     }
 }
 
@@ -124,11 +149,12 @@ fn write(received: &[Received]) -> String {
 }
 
 pub(crate) fn read_handles(body: &[u8]) -> Result<Vec<ReceiptHandle>> {
-    let SettleBody { receipt_handles } = serde_json::from_slice(body).map_err(|error| {
-        Problem::bad_request(format!(
-            "the body is not a JSON object with a list of receipt_handles: {error}"
-        ))
-    })?;
+    let SettleBody { receipt_handles } =
+        serde_json::from_slice(json_text(body)?).map_err(|error| {
+            Problem::bad_request(format!(
+                "the body is not a JSON object with a list of receipt_handles: {error}"
+            ))
+        })?;
     if receipt_handles.len() > HANDLES_MAX {
         let detail = format!("a request can have at most {HANDLES_MAX} receipt handles");
         return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));

@@ -2,16 +2,18 @@
 //!
 //! Invariants:
 //! - only a message that is as durable as its topic says gets a receipt (promise: ack-is-durable);
-//! - nothing of a batch is sent unless all its lines can be read.
+//! - nothing of a batch is sent unless all its lines can be read;
+//! - a line is sent only after the earlier ones of its message group have their receipts, so a retry of
+//!   the failed lines keeps their order (promise: fifo).
 
 use crate::problem::{Problem, Result};
 use crate::query::Query;
-use crate::to_json;
+use crate::{json_text, to_json};
 use hyper::StatusCode;
 use ringmq::{Message, Producer, SendReceipt, SendStatus};
 use ringmq_inspect::message_json::read_json;
-use serde::Serialize;
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +29,20 @@ pub(crate) struct SendOptions {
     message_id: Option<String>,
     delay: Option<Duration>,
     priority: Option<u32>,
+}
+
+/// A message of a batch.
+pub(crate) struct BatchLine {
+    message: Message,
+    /// Its message group, or else its first key, whose last value a compacted topic keeps.
+    ordered_by: Option<String>,
+}
+
+/// A [`Message`] does not show these.
+#[derive(Deserialize)]
+struct OrderFields {
+    group: Option<String>,
+    keys: Option<Vec<String>>,
 }
 
 #[derive(Serialize)]
@@ -54,9 +70,9 @@ impl SendOptions {
             topic: topic.into(),
             tag: query.text("tag")?.map(str::to_owned),
             keys: query.all("key").map(str::to_owned).collect(),
-            group: query.text("group")?.map(str::to_owned),
+            group: query.get("group", not_empty)?,
             properties,
-            message_id: query.text("message_id")?.map(str::to_owned),
+            message_id: query.get("message_id", not_empty)?,
             delay: query.duration("delay")?.filter(|delay| !delay.is_zero()),
             priority: query.get("priority", str::parse::<u32>)?,
         })
@@ -67,9 +83,9 @@ impl SendOptions {
     }
 
     /// Reads JSON Lines.
-    pub(crate) fn batch(&self, body: &[u8]) -> Result<Vec<Message>> {
+    pub(crate) fn batch(&self, body: &[u8]) -> Result<Vec<BatchLine>> {
         let mut messages = Vec::new();
-        let lines = body.split(|byte| *byte == b'\n').enumerate();
+        let lines = json_text(body)?.split(|byte| *byte == b'\n').enumerate();
         for (index, line) in lines.filter(|(_, line)| !line.trim_ascii().is_empty()) {
             if messages.len() == BATCH_MESSAGES_MAX {
                 let detail =
@@ -83,7 +99,18 @@ impl SendOptions {
                     if is_joined { "; curl keeps line breaks only with --data-binary" } else { "" };
                 Problem::bad_request(format!("line {}: {error}{advice}", index + 1))
             })?;
-            messages.push(self.apply(message));
+            if message.body().len() > Message::BODY_BYTES_MAX {
+                let detail = format!(
+                    "line {}: the body has more than {} bytes",
+                    index + 1,
+                    Message::BODY_BYTES_MAX
+                );
+                return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+            }
+            let OrderFields { group, keys } =
+                serde_json::from_slice(line).map_err(Problem::bad_request)?;
+            let ordered_by = group.or_else(|| keys?.into_iter().next());
+            messages.push(BatchLine { message: self.apply(message), ordered_by });
         }
         Ok(messages)
     }
@@ -111,6 +138,11 @@ impl SendOptions {
     }
 }
 
+/// An unset shell variable would give all messages the same value.
+fn not_empty(text: &str) -> std::result::Result<String, &'static str> {
+    if text.is_empty() { Err("it is empty") } else { Ok(text.to_owned()) }
+}
+
 pub(crate) async fn one(producer: &Producer, message: Message) -> Result<String> {
     Ok(to_json(&receipt(producer.send(message).await)?))
 }
@@ -118,10 +150,44 @@ pub(crate) async fn one(producer: &Producer, message: Message) -> Result<String>
 /// Sends each message to its own queue: an export has many message groups, keys and priorities.
 pub(crate) async fn batch(
     producer: &Producer,
-    messages: Vec<Message>,
+    lines: Vec<BatchLine>,
     send_timeout: Duration,
 ) -> Result<String> {
-    let count = messages.len();
+    let count = lines.len();
+    let mut lines = lines.into_iter().peekable();
+    let mut results = Vec::with_capacity(count);
+    while lines.peek().is_some() {
+        let mut in_flight = HashSet::new();
+        let mut round = Vec::new();
+        while let Some(line) =
+            lines.next_if(|line| line.ordered_by.clone().is_none_or(|it| in_flight.insert(it)))
+        {
+            round.push(line.message);
+        }
+        let sent = send_together(producer, round, send_timeout).await;
+        let has_failed = sent.iter().any(Result::is_err);
+        results.extend(sent);
+        if has_failed {
+            break;
+        }
+    }
+    results.resize_with(count, || {
+        Err(Problem::new(
+            StatusCode::FAILED_DEPENDENCY,
+            "not sent, because an earlier message failed",
+        ))
+    });
+    let has_stored = results.iter().any(Result::is_ok);
+    let receipts = Problem::collect(results).map_err(|problem| problem.stored_if(has_stored))?;
+    Ok(to_json(&BTreeMap::from([("receipts", receipts)])))
+}
+
+/// Returns a result for each message, up to the first that the producer does not take.
+async fn send_together(
+    producer: &Producer,
+    messages: Vec<Message>,
+    send_timeout: Duration,
+) -> Vec<Result<Receipt>> {
     let mut deliveries = Vec::new();
     let mut rejection = None;
     for message in messages {
@@ -140,20 +206,12 @@ pub(crate) async fn batch(
             break;
         }
     }
-    let mut results = Vec::with_capacity(count);
+    let mut results = Vec::new();
     for delivery in deliveries {
         results.push(receipt(delivery.await));
     }
     results.extend(rejection.map(Err));
-    results.resize_with(count, || {
-        Err(Problem::new(
-            StatusCode::FAILED_DEPENDENCY,
-            "not sent, because an earlier message failed",
-        ))
-    });
-    let has_stored = results.iter().any(Result::is_ok);
-    let receipts = Problem::collect(results).map_err(|problem| problem.stored_if(has_stored))?;
-    Ok(to_json(&BTreeMap::from([("receipts", receipts)])))
+    results
 }
 
 fn receipt(sent: ringmq::Result<SendReceipt>) -> Result<Receipt> {

@@ -7,6 +7,7 @@ use crate::access::users::{Guarded, password};
 use ringmq::Message;
 use ringmq_tests::cli::{json, ringmq};
 use ringmq_tests::http::{Http, HttpResponse, handles};
+use ringmq_tests::random::Random;
 use ringmq_tests::remoting::{gateway, gateway_arguments};
 use ringmq_tests::server::{Process, binary};
 use ringmq_tests::site::{Site, read_topic};
@@ -72,7 +73,13 @@ fn messages_arrive_unchanged_and_an_export_is_a_batch() {
     json(&site.namesrv(), "topic create copy --queues 1");
     let export = ringmq(&site.namesrv(), "topic consume t -o json").out;
     assert!(export.contains("order-7"), "{export}");
-    assert_eq!(ok(http.post("topics/copy/batch", export))["receipts"].as_array().unwrap().len(), 3);
+    assert_eq!(
+        ok(http.post("topics/copy/batch", format!("\u{feff}{export}")))["receipts"]
+            .as_array()
+            .unwrap()
+            .len(),
+        3
+    );
     let copies = stored(&site, "copy");
     assert!(copies.len() == 3 && bodies.iter().all(|body| copies.contains(body)));
     let hex: Vec<_> = binary.iter().map(|byte| format!("{byte:02x}")).collect();
@@ -149,6 +156,8 @@ fn bad_requests_and_web_pages_are_refused_and_store_nothing() {
         ("topics/t/messages?tag=a&tag=b", "", 400, "more than once"),
         ("topics/t/messages?tag=%ff", "", 400, "UTF-8"),
         ("topics/t/messages?property=a", "", 400, "NAME=VALUE"),
+        ("topics/t/messages?message_id=", "", 400, "empty"),
+        ("groups/g/extend?invisible=0s", "", 400, "release"),
         ("topics/t/messages?delay=soon", "", 400, "delay"),
         ("topics/t/messages?delay=200000000000d", "", 400, "cannot send"),
         (SEND, &*large, 413, "4194304"),
@@ -184,9 +193,10 @@ fn bad_requests_and_web_pages_are_refused_and_store_nothing() {
             problem(&http.read().unwrap(), 405, "POST");
         }
     }
+    problem(&http.post("groups/g/ack", b"\xff\xfe{\0}\0"), 400, "UTF-16");
     assert!(stored(&site, "t").is_empty());
     ok(http.post("groups/g/receive?topic=t&wait=0", ""));
-    problem(&http.post("groups/h/receive?topic=t", ""), 429, "limit");
+    problem(&http.post("groups/h/receive?topic=t", ""), 429, "receivers_max");
 }
 
 /// promise: bounded
@@ -223,6 +233,7 @@ fn oversized_requests_and_slow_clients_are_cut_off() {
     );
     assert_eq!(refusal(&format!("Cookie: {}\r\n\r\n", &largest[..64 << 10])).status, 431);
     drop(begin(site.gateway(), "Content-Length: 9\r\n\r\nhalf"));
+    problem(&http.post("topics/t/batch", format!("{{\"body\":\"{largest}x\"}}")), 413, "line 1");
     for bytes in [1_000, 2_000, largest.len()] {
         ok(http.post(SEND, &largest[..bytes]));
     }
@@ -320,4 +331,37 @@ fn each_request_has_the_rights_and_quotas_of_its_own_user() {
     cluster.ok(&["user", "rm", "shop"]);
     // The broker may notice it before the gateway.
     assert!([401, 403].contains(&http.read().unwrap().status));
+}
+
+/// promise: fifo
+#[test]
+fn no_line_of_a_batch_overtakes_a_refused_one_of_its_message_group_or_key() {
+    let (site, mut http) = start(&[PATIENT]);
+    // Only the broker refuses it: it does not compress, and exceeds a segment.
+    let mut random = Random::new(1);
+    let large: Vec<_> = (0..100_000).map(|_| format!("{:x}", random.below(1 << 60))).collect();
+    let large = large.concat();
+    for order in [r#""group":"g""#, r#""keys":["k"]"#] {
+        let lines = ["1", "2", &*large, "4"].map(|body| format!(r#"{{{order},"body":"{body}"}}"#));
+        let response = http.post("topics/t/batch", lines.join("\n"));
+        assert!(problem(&response, 413, "cannot send"));
+        assert_eq!(response.json["failed"][1]["status"], 424);
+    }
+    assert_eq!(stored(&site, "t"), [b"1", b"2", b"1", b"2"]);
+}
+
+#[test]
+fn a_deleted_group_starts_again_and_a_deleted_topic_is_reported() {
+    let (site, mut http) = start(&[PATIENT]);
+    ok(http.post(SEND, "x"));
+    let poll = "groups/g/receive?topic=t&wait=0&invisible=1h";
+    ok(http.post(&format!("{poll}&from=last"), ""));
+    for _ in 0..2 {
+        eventually("it is deleted", || ringmq(&site.namesrv(), "--yes group rm g").code == Some(0));
+        eventually("it starts at the first message", || http.post(poll, "").messages().len() == 1);
+    }
+    assert_eq!(ringmq(&site.namesrv(), "--yes topic rm t").code, Some(0));
+    for _ in 0..3 {
+        eventually("it is unknown", || http.post(poll, "").status == 404);
+    }
 }
