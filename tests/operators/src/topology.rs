@@ -3,7 +3,7 @@
 //! While programs of the last release take part, only what that release does correctly is possible.
 
 use crate::driver::{Setup, Status};
-use crate::step::{Broker, Field, Fields, SHORT_RETENTION_S, Step};
+use crate::step::{Broker, Field, Fields, Object, SHORT_RETENTION_S, Step};
 use std::collections::BTreeSet;
 
 pub(crate) type Brokers = BTreeSet<Broker>;
@@ -103,6 +103,10 @@ impl Topology {
             Step::Create { fields, .. } => !expires(fields),
             Step::Alter { fields, only_on, .. } => {
                 fields.len() == 1 && only_on.is_none() && !expires(fields)
+            }
+            // Its brokers each create a group on first use. One that stops before they have agreed keeps it.
+            Step::Delete { object: Object::Group(_), .. } => {
+                self.stopped.is_disjoint(&self.unfinalized)
             }
             Step::Backup(_) | Step::Restore(_) | Step::Salvage { .. } => false,
             _ => true,
