@@ -96,6 +96,12 @@ impl Engine {
         batch.attempts += u32::from(!is_waited_out);
         let is_free = state.lanes[lane].class != Class::Ordered && batch.may_move();
         let used_up = is_free && batch.attempts > self.settings.retries;
+        if error.kind() == ErrorKind::Unreachable && !used_up && now >= batch.deadline {
+            // The result must not depend on whether this attempt or the sweep meets the deadline.
+            batch.last_error = Some(error);
+            let error = deadline_error(&state.lanes[lane]);
+            return end(state, lane, batch, error);
+        }
         if retry == Retry::Never || used_up || now >= batch.deadline {
             return end(state, lane, batch, error);
         }
@@ -177,25 +183,8 @@ impl Engine {
                     state.lanes[lane].sealed.push_back(batch);
                     continue;
                 }
-                let at = &state.lanes[lane];
-                let (kind, text) = match &at.target {
-                    None => (
-                        ErrorKind::NotFound,
-                        "the topic was deleted, or no longer has this queue".to_owned(),
-                    ),
-                    Some(_) if at.is_here() => (
-                        ErrorKind::Timeout,
-                        "the message could not be sent before the deadline".to_owned(),
-                    ),
-                    Some(target) => {
-                        let text = format!(
-                            "broker {} was offline until the deadline",
-                            target.queue.host()
-                        );
-                        (ErrorKind::Timeout, text)
-                    }
-                };
-                end(state, lane, batch, Error::new(kind, "send", text));
+                let error = deadline_error(&state.lanes[lane]);
+                end(state, lane, batch, error);
             }
         }
     }
@@ -263,6 +252,23 @@ impl Engine {
         state.lanes[other].sealed.extend(moving);
         self.dispatch(state, other, now, None);
     }
+}
+
+/// The error of a batch that is still in this lane at its deadline.
+fn deadline_error(lane: &Lane) -> Error {
+    let (kind, text) = match &lane.target {
+        None => {
+            (ErrorKind::NotFound, "the topic was deleted, or no longer has this queue".to_owned())
+        }
+        Some(_) if lane.is_here() => {
+            (ErrorKind::Timeout, "the message could not be sent before the deadline".to_owned())
+        }
+        Some(target) => {
+            let text = format!("broker {} was offline until the deadline", target.queue.host());
+            (ErrorKind::Timeout, text)
+        }
+    };
+    Error::new(kind, "send", text)
 }
 
 fn read_stored(
