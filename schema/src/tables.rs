@@ -12,7 +12,7 @@
 use crate::error::Status;
 use crate::frame::{ANY_SHARD, FLAG_ANSWER, FrameHeader};
 use crate::opcode::Opcode;
-use crate::produce::{Flush, Produce, ProduceAnswer, ProduceAnswerArgs, ProduceArgs};
+use crate::produce::{Flush, Produce, ProduceAnswer, ProduceAnswerArgs, ProduceArgs, SendStatus};
 use flatbuffers::VOffsetT;
 use std::sync::LazyLock;
 use zerocopy::little_endian::{I32, I64, U16, U32, U64};
@@ -43,6 +43,19 @@ pub fn read_produce(table: &[u8]) -> Result<ProduceArgs<'static>, BadTable> {
         any_type: false,
         fences: None,
         unattended: false,
+    })
+}
+
+/// Reads the response to a `Produce` without the store time, which receipts do not have.
+pub fn read_produce_response(table: &[u8]) -> Result<ProduceAnswerArgs, BadTable> {
+    let numbers = Table::of(table).ok_or(BadTable)?;
+    let u64_of = |field| Ok(numbers.field(field)?.map_or(0, u64::from_le_bytes));
+    Ok(ProduceAnswerArgs {
+        base_offset: u64_of(ProduceAnswer::VT_BASE_OFFSET)?,
+        records: numbers.field(ProduceAnswer::VT_RECORDS)?.map_or(0, u32::from_le_bytes),
+        position: u64_of(ProduceAnswer::VT_POSITION)?,
+        status: SendStatus(numbers.field(ProduceAnswer::VT_STATUS)?.map_or(0, u8::from_le_bytes)),
+        store_ms: 0,
     })
 }
 
@@ -154,7 +167,6 @@ pub fn push_produce_answer(out: &mut Vec<u8>, correlation: u64, answer: &Produce
 mod tests {
     use super::*;
     use crate::frame;
-    use crate::produce::SendStatus;
     use flatbuffers::FlatBufferBuilder;
 
     fn request(args: &ProduceArgs<'_>) -> Vec<u8> {
@@ -225,5 +237,30 @@ mod tests {
         assert_eq!((answer.base_offset(), answer.records()), (args.base_offset, 77));
         assert_eq!((answer.position(), answer.store_ms()), (1 << 40, -5));
         assert_eq!(answer.status(), SendStatus::FlushDiskTimeout);
+    }
+
+    #[test]
+    fn a_response_is_read_as_the_generated_code_reads_it_whichever_bit_flips() {
+        let mut fbb = FlatBufferBuilder::new();
+        let status = SendStatus::FlushDiskTimeout;
+        let args = ProduceAnswerArgs {
+            base_offset: 7,
+            records: 3,
+            position: 1 << 40,
+            store_ms: 5,
+            status,
+        };
+        let table = ProduceAnswer::create(&mut fbb, &args);
+        fbb.finish_minimal(table);
+        for bit in 0..8 * fbb.finished_data().len() {
+            let mut bytes = fbb.finished_data().to_vec();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            let read = read_produce_response(&bytes)
+                .map(|it| (it.base_offset, it.records, it.position, it.status));
+            if let Ok(it) = flatbuffers::root::<ProduceAnswer<'_>>(&bytes) {
+                assert_eq!(read, Ok((it.base_offset(), it.records(), it.position(), it.status())));
+            }
+        }
+        assert!(read_produce_response(&fbb.finished_data()[..24]).is_err());
     }
 }

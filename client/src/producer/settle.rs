@@ -17,8 +17,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::retry::BACKOFF;
 use crate::types::{Queue, SendStatus};
 use ringmq_schema::error::{Retry, Status};
-use ringmq_schema::flatbuffers::{Verifier, VerifierOptions};
-use ringmq_schema::produce::{self, ProduceAnswer, ProduceAnswerArgs};
+use ringmq_schema::tables::read_produce_response;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -277,8 +276,8 @@ fn read_stored(
     queue: &Arc<Queue>,
     shard: Option<u16>,
 ) -> Result<Stored> {
-    let table = read_numbers(answer.table())
-        .ok_or_else(|| Error::protocol("send", "the table of the response is corrupt"))?;
+    let table =
+        read_produce_response(answer.table()).map_err(|error| Error::protocol("send", error))?;
     if table.records != batch.records {
         let (sent, stored) = (batch.records, table.records);
         return Err(Error::protocol("send", format!("{sent} records sent, {stored} acknowledged")));
@@ -292,26 +291,6 @@ fn read_stored(
     let (queue, position) = (Arc::clone(queue), table.position);
     let (base_offset, ahead_ms) = (table.base_offset, batch.ahead_ms);
     Ok(Stored { queue, base_offset, position, shard, ahead_ms, status })
-}
-
-/// Reads the fields of a `ProduceAnswer` that receipts need. The generated code would find each field
-/// twice, and prepare an error trace for it.
-fn read_numbers(bytes: &[u8]) -> Option<ProduceAnswerArgs> {
-    fn number<const BYTES: usize>(bytes: &[u8], at: Option<usize>) -> Option<[u8; BYTES]> {
-        at.map_or(Some([0; BYTES]), |at| bytes.get(at..)?.first_chunk().copied())
-    }
-    let options = VerifierOptions::default();
-    let mut verifier = Verifier::new(&options, bytes);
-    let root = u32::from_le_bytes(*bytes.first_chunk()?);
-    let mut table = verifier.visit_table(root as usize).ok()?;
-    let mut find = |field| table.deref(field).ok();
-    Some(ProduceAnswerArgs {
-        base_offset: u64::from_le_bytes(number(bytes, find(ProduceAnswer::VT_BASE_OFFSET)?)?),
-        records: u32::from_le_bytes(number(bytes, find(ProduceAnswer::VT_RECORDS)?)?),
-        position: u64::from_le_bytes(number(bytes, find(ProduceAnswer::VT_POSITION)?)?),
-        status: produce::SendStatus(number::<1>(bytes, find(ProduceAnswer::VT_STATUS)?)?[0]),
-        store_ms: 0,
-    })
 }
 
 fn retry_of(error: &Error) -> Retry {
@@ -348,38 +327,4 @@ pub(super) fn end(state: &mut State, lane: usize, mut batch: Box<Batch>, error: 
     // Before the next batch of the lane leaves.
     batch.fences.iter().for_each(|(fence, _)| fence.fail(&error));
     state.ended.push((batch, Err(error)));
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use ringmq_schema::flatbuffers::{FlatBufferBuilder, root};
-
-    #[test]
-    fn a_response_is_read_as_the_generated_code_reads_it_whichever_bit_flips() {
-        let mut fbb = FlatBufferBuilder::new();
-        let status = produce::SendStatus::FlushDiskTimeout;
-        let args = ProduceAnswerArgs {
-            base_offset: 7,
-            records: 3,
-            position: 1 << 40,
-            store_ms: 5,
-            status,
-        };
-        let table = ProduceAnswer::create(&mut fbb, &args);
-        fbb.finish_minimal(table);
-        for bit in 0..8 * fbb.finished_data().len() {
-            let mut bytes = fbb.finished_data().to_vec();
-            bytes[bit / 8] ^= 1 << (bit % 8);
-            let read =
-                read_numbers(&bytes).map(|it| (it.base_offset, it.records, it.position, it.status));
-            if let Ok(it) = root::<ProduceAnswer<'_>>(&bytes) {
-                assert_eq!(
-                    read,
-                    Some((it.base_offset(), it.records(), it.position(), it.status()))
-                );
-            }
-        }
-        assert!(read_numbers(&fbb.finished_data()[..24]).is_none());
-    }
 }
