@@ -57,7 +57,9 @@ impl RetryDeadline {
             ErrorKind::Unreachable => true,
             _ => false,
         };
-        if !is_passing || pause >= self.left() {
+        // A last attempt without time for its response would turn a known error into an unknown outcome.
+        let reserve = (self.limit / 10).min(BACKOFF.max);
+        if !is_passing || pause >= self.left().saturating_sub(reserve) {
             return Err(error);
         }
         tokio::time::sleep(pause).await;
@@ -88,6 +90,13 @@ mod tests {
         assert!(retry.after(Error::new(ErrorKind::Unknown, "ask", "broke")).await.is_err());
         let mut retry = RetryDeadline::new(Duration::from_millis(1));
         assert!(retry.after(refused(Status::NotReady)).await.is_err(), "no time is left");
+    }
+
+    #[tokio::test]
+    async fn no_attempt_begins_without_time_for_its_response() {
+        let mut retry = RetryDeadline::new(Duration::from_secs(60));
+        retry.deadline = Instant::now() + BACKOFF.max;
+        assert!(retry.after(offline()).await.is_err());
     }
 
     fn offline() -> Error {

@@ -7,6 +7,7 @@ use crate::error::{Error, Result};
 use crate::pool::{Key, Pool, Purpose};
 use crate::retry::RetryDeadline;
 use ringmq_schema::admin::{CreateGroup, CreateGroupArgs, GroupAnswer};
+use ringmq_schema::error::Status;
 use ringmq_schema::flatbuffers::{FlatBufferBuilder, WIPOffset};
 use ringmq_schema::frame::ANY_SHARD;
 use ringmq_schema::opcode::Opcode;
@@ -64,6 +65,8 @@ impl Asker {
                 };
                 match asked {
                     Ok(answer) => return Ok(answer),
+                    // A drain lasts until an operator ends it.
+                    Err(error) if error.status() == Some(Status::NotWritable) => return Err(error),
                     Err(error) => retry.after(error).await?,
                 }
             }
