@@ -498,7 +498,8 @@ fn commands_in_findings_and_causes_run_in_a_shell() {
     let advice = operator.finding("dead_letters", NAME)["advice"].as_str().unwrap().to_owned();
     run(&advice);
     let html = wait_for(&operator.dashboard(&[]), "/", "1 dead letter");
-    assert!(unescaped(&html).contains(&advice), "{html}");
+    let text = unescaped(&html.replace("<code>", "`").replace("</code>", "`"));
+    assert!(text.contains(&advice), "{html}");
 
     site.run(async |client| {
         let release = Arc::new(Semaphore::new(0));
