@@ -32,6 +32,8 @@ const STORING_MS: u64 = 2_000;
 const PREFIX: &str = "temporary/";
 /// How often changed ledgers are written.
 const SHARE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the write of a ledger may take. The next round repeats one that failed.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often ledgers that count nothing are deleted.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// Ledgers that are checked in one step of that.
@@ -108,8 +110,7 @@ impl Charge {
             return amqp.accounts.charge(&self.user, 0, message).await.map_err(refused);
         };
         let ledgers = &amqp.ledgers;
-        let open =
-            || Box::pin(Table::open(&amqp.client, GATEWAY_TOPIC, amqp.config.mqtt_send_timeout));
+        let open = || Box::pin(Table::open(&amqp.client, GATEWAY_TOPIC, WRITE_TIMEOUT));
         let table = ledgers.table.get_or_try_init(open).await?;
         let prefix = format!("{PREFIX}{}/", self.user);
         let key = format!("{prefix}{}", amqp.client.id());
