@@ -274,5 +274,5 @@ fn a_cluster_grows_and_shrinks_through_faults_and_loses_nothing() {
         traffic_needed(begun.elapsed())
     });
     say(format_args!("moves: {verdict}"));
-    assert!(verdict.kinds().is_empty());
+    assert!(verdict.kinds().is_empty(), "{verdict}");
 }
