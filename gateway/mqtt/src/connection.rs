@@ -40,6 +40,8 @@ use tokio::time::timeout_at;
 const LAST_WORDS: Duration = Duration::from_millis(20);
 /// How long a connection that the gateway has ended waits for its client to close it.
 const LINGER: Duration = Duration::from_millis(500);
+/// How long a PINGREQ waits for the packets before it: half of the shortest keep-alive.
+const PING_WAIT: Duration = Duration::from_millis(500);
 /// Pause before the log is read again after a failure.
 const PAUSE: Duration = Duration::from_secs(1);
 /// The same for a broker that the name servers do not know. It may never return.
@@ -176,6 +178,7 @@ impl Client {
         // The client sends nothing more, reads nothing more, and has all that was written.
         let (mut has_ended, mut is_deaf, mut is_flushed) = (false, false, true);
         let (mut heard, mut taken) = (Instant::now(), Instant::now());
+        let mut pings_due: Option<Instant> = None;
         loop {
             self.hear(&mut input);
             let ended = self.joined.as_ref().and_then(|(_, mailbox)| mailbox.ended());
@@ -190,6 +193,15 @@ impl Client {
             }
             if let Some(refusal) = ended {
                 self.session.end(refusal);
+            }
+            // A client without its PINGRESP reconnects, which adds to the look-ups that it waits for.
+            if input.is_empty() || self.joined.is_none() {
+                pings_due = None;
+            } else if pings_due.is_none_or(|due| due <= Instant::now()) {
+                if pings_due.is_some() {
+                    self.session.take_pings(&mut input);
+                }
+                pings_due = Some(Instant::now() + PING_WAIT);
             }
             let pause = self.go_on();
             if is_deaf {
@@ -215,9 +227,9 @@ impl Client {
                 (false, true) => session.keep_alive().map(|time| heard + time),
                 (false, false) => Some(heard + config.mqtt_connect_timeout),
             };
-            // One timer serves both, which keeps idle connections small.
+            // One timer serves all, which keeps idle connections small.
             let resumes = pause.map(|pause| Instant::now() + pause);
-            let until = patience.into_iter().chain(resumes).min();
+            let until = patience.into_iter().chain(resumes).chain(pings_due).min();
             let late: OptionFuture<_> =
                 until.map(|until| tokio::time::sleep_until(until.into())).into();
             let changed: OptionFuture<_> = login.as_mut().map(|login| login.changed()).into();

@@ -19,6 +19,8 @@ const PUBLISH: u8 = 3;
 const PUBREL: u8 = 6;
 const SUBSCRIBE: u8 = 8;
 const UNSUBSCRIBE: u8 = 10;
+/// The whole packet.
+const PINGREQ: &[u8] = b"\xc0\0";
 /// In the first byte of a packet.
 const DUP_FLAG: u8 = 0x08;
 const QOS_FLAGS: u8 = 0x06;
@@ -76,6 +78,24 @@ impl Framer {
         }
         let packet = std::mem::take(&mut self.partial);
         Ok(Some(decode(&self.prepare(&packet)?.unwrap_or(packet))))
+    }
+
+    /// Removes the PINGREQs from between the other packets, and returns them.
+    pub(crate) fn extract_pings(&self, input: &mut BytesMut) -> BytesMut {
+        let mut pings = BytesMut::new();
+        if !self.partial.is_empty() {
+            return pings;
+        }
+        let mut others = BytesMut::with_capacity(input.len());
+        let mut rest = &input[..];
+        while let Some((packet, later)) = rest.split_at_checked(self.needed_bytes(rest)) {
+            let target = if packet == PINGREQ { &mut pings } else { &mut others };
+            target.extend_from_slice(packet);
+            rest = later;
+        }
+        others.extend_from_slice(rest);
+        *input = others;
+        pings
     }
 
     /// The length of the packet that begins so, or a lower bound. If the decoder will reject its header, it is
@@ -240,6 +260,22 @@ mod tests {
     use crate::tests::Random;
 
     const USER_PROPERTY: &[u8] = b"\x26\0\x01k\0\0";
+
+    #[test]
+    fn pings_are_extracted_between_packets_and_never_from_a_body() {
+        let publish: &[u8] = b"\x30\x05\0\x01a\xc0\0";
+        for cut in 1..publish.len() {
+            let (head, tail) = publish.split_at(cut);
+            let mut framer = Framer::new(100);
+            let mut input = BytesMut::from(&[PINGREQ, publish, PINGREQ, head].concat()[..]);
+            assert_eq!(framer.extract_pings(&mut input).to_vec(), PINGREQ.repeat(2));
+            assert_eq!(input.to_vec(), [publish, head].concat());
+            while let Ok(Some(())) = framer.next(&mut input, |_| ()) {}
+            input.extend_from_slice(tail);
+            assert!(framer.extract_pings(&mut input).is_empty());
+            assert_eq!(&input[..], tail);
+        }
+    }
 
     fn connect(list: &[u8], of_will: &[u8]) -> Vec<u8> {
         let head = b"\0\x04MQTT\x05\x06\0\0";

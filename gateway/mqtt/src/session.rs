@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - a packet is read only when everything before it was decided: a client may send without waiting for
-//!   answers, and the order of its packets counts;
+//!   answers, and the order of its packets counts. Only a PINGREQ may overtake ([`Session::take_pings`]);
 //! - messages are acknowledged in the order in which they came, each after it is stored;
 //! - with quality of service 2, both sides forget a packet id step by step, and each step is noted where
 //!   other gateways find it ([`Step`]) before the client hears of it;
@@ -222,6 +222,13 @@ impl Session {
             }
         }
         None
+    }
+
+    /// Responds to the PINGREQs of an admitted client ahead of the packets before them.
+    pub(crate) fn take_pings(&mut self, input: &mut BytesMut) {
+        if let Err(refusal) = self.wire.take_pings(input) {
+            self.ended = Some(refusal);
+        }
     }
 
     fn decide(&mut self, packet: Packet) -> Option<Asked> {

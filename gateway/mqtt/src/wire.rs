@@ -144,6 +144,12 @@ impl Wire {
         Ok(None)
     }
 
+    /// Takes only the PINGREQs, to which the crate responds.
+    pub(crate) fn take_pings(&mut self, input: &mut BytesMut) -> Result<(), Refusal> {
+        let mut pings = self.framer.extract_pings(input);
+        self.take(&mut pings).map(drop)
+    }
+
     /// Does what the crate asks for. Returns a packet that came, and what went wrong.
     fn handle(&mut self, events: Vec<Event>) -> (Option<Any>, Option<MqttError>) {
         let (mut received, mut broken) = (None, None);

@@ -65,7 +65,7 @@ impl Device {
         self.next()
     }
 
-    /// Returns when the gateway has given the message to its producer.
+    /// Returns when the gateway has given the message to its producer, or has tried for half a second.
     fn hand_in(&mut self, packet: &Control) {
         self.socket.send(packet);
         assert_eq!(self.ask(&Control::Pingreq), Control::Pingresp);
@@ -101,6 +101,24 @@ fn a_send_that_outlives_its_connection_is_not_stored_after_the_resent_message() 
     late.thaw();
     (1..=3).for_each(|id| assert_eq!(neighbour.next(), Control::Pubrec { id, code: 0 }));
     assert_eq!(stored(&site), ["first", "s1", "s2", "s3", "n1", "n2", "n3"]);
+    site.end();
+}
+
+#[test]
+fn a_ping_overtakes_resent_messages_that_wait_for_their_broker() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut site = site(&folder);
+    let patient = new_gateway(&site, &["--mqtt-send-timeout=5m"]);
+    let mut sensor = Device::connect(&patient, "sensor");
+    assert_eq!(sensor.ask(&publish(9, 1, "first", false)), Control::Puback { id: 9, code: 0 });
+    site.kill(1);
+    for id in 1..=2 {
+        sensor.socket.send(&publish(id, 2, &format!("s{id}"), true));
+        assert_eq!(sensor.ask(&Control::Pingreq), Control::Pingresp);
+    }
+    site.restart(1);
+    (1..=2).for_each(|id| assert_eq!(sensor.next(), Control::Pubrec { id, code: 0 }));
+    assert_eq!(stored(&site), ["first", "s1", "s2"]);
     site.end();
 }
 
