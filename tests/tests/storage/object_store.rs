@@ -11,6 +11,7 @@ use ringmq_tests::site::{Site, read_topic, send_all, wait_for_topic};
 use ringmq_tests::wait::{eventually, eventually_ok};
 use ringmq_tests::{damage, rounds};
 use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::process::Command;
 use std::time::Duration;
 
@@ -140,6 +141,30 @@ fn every_listed_point_is_whole_however_the_store_fails() {
             }
         }
     }
+}
+
+#[test]
+fn units_that_an_older_log_has_in_place_of_holes_are_uploaded() {
+    let mut it = Fixture::new(0);
+    it.send(0);
+    it.site.run(async |client| {
+        let producer = client.producer("p").build().await.unwrap();
+        client.admin().create_topic(TopicSpec::new("bulk").queues(2)).await.unwrap();
+        send_all(&producer, (0..1000).map(|_| Message::new("bulk", vec![7; 4000]))).await;
+        it.host.json("copy data older");
+        client.admin().delete_topic("bulk").await.unwrap();
+    });
+    eventually("the first segments are punched or retired", || {
+        it.send(100);
+        (0..2).all(|shard| {
+            let name = format!("data/shard-000{shard}/00000000000000000000.log");
+            let file = it.host.folder.join(name).metadata().ok();
+            file.is_none_or(|file| file.blocks() * 512 < file.len() / 2)
+        })
+    });
+    it.host.json(BACK_UP);
+    it.host.json("copy older s3://b/a --take-over");
+    assert_eq!(it.restored("-0s"), it.sent[..1]);
 }
 
 #[test]

@@ -18,6 +18,7 @@ use super::super::segment_reader::SegmentReader;
 pub(super) struct SegmentCursor {
     file: DirectFile,
     walk: Walk,
+    base: u64,
     end: u64,
 }
 
@@ -43,6 +44,7 @@ impl SegmentCursor {
         Ok(Some(SegmentCursor {
             file: DirectFile { reader, buffer: Vec::new() },
             walk: Walk::new(folder.log, Check::Everything),
+            base: segment.base,
             end: range_of(segment).end,
         }))
     }
@@ -70,6 +72,19 @@ impl SegmentCursor {
             range.start = piece.next;
         }
         None
+    }
+
+    /// Whether a valid unit begins in a range of the segment. A punched range is not read.
+    pub(super) fn has_unit(&mut self, mut range: Range<u64>) -> bool {
+        let next_data = rustix::fs::SeekFrom::Data(range.start - self.base);
+        match rustix::fs::seek(&self.file.reader.file, next_data) {
+            Ok(offset) => {
+                range.start = self.base.saturating_add(offset - offset % BLOCK_BYTES as u64);
+            }
+            Err(rustix::io::Errno::NXIO) => return false,
+            Err(_) => {}
+        }
+        self.find_unit(range, |_| true).is_some()
     }
 
     /// Reads only the header of the unit at a position.

@@ -11,6 +11,7 @@
 //!   point, and unused by it, is unused by all later ones.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
 use ringmq_core::hole::{Hole, Holes};
 use ringmq_schema::checksum::crc32;
@@ -173,6 +174,19 @@ impl ShardManifest {
 
     pub(super) fn end(&self) -> u64 {
         self.last_unit().map_or(0, |unit| unit.next)
+    }
+
+    /// The parts of a segment, below the end of the log, that no chunk has.
+    pub(super) fn gaps(&self, segment: Range<u64>) -> Vec<Range<u64>> {
+        let mut gaps = Vec::new();
+        let mut from = segment.start;
+        for (&position, chunk) in self.chunks.range(segment.clone()) {
+            gaps.push(from..position);
+            from = (position + chunk.bytes).max(chunk.last_unit.map_or(0, |unit| unit.next));
+        }
+        gaps.push(from..segment.end.min(self.end()));
+        gaps.retain(|gap| gap.start < gap.end);
+        gaps
     }
 
     pub(super) fn holes(&self) -> Holes {

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | appended units, also to its staging ring | uploads exactly the bytes that it has checked |
 //! | truncated its log | drops chunks until the last unit of one is on the disk |
+//! | got an older log, with units where holes were | reads it again from the first such segment |
 //! | retired a segment | forgets it. The end of the log is read later, and names a later snapshot |
 //! | punched holes | notes them, and replaces a segment of which little is left |
 //! | a corrupt range | copies its bytes, and replaces the segment after a repair |
@@ -87,7 +88,7 @@ struct Pass<'a, 's> {
 }
 
 impl Pass<'_, '_> {
-    /// Returns false if a segment has disappeared meanwhile.
+    /// Returns false if the list of segments is out of date.
     fn run(&mut self) -> Result<bool, Failure> {
         let folder = self.folder;
         let Some((first, _)) = folder.segments.first() else {
@@ -95,7 +96,14 @@ impl Pass<'_, '_> {
             return Err(Failure::new(message, "mount its disk, and start the broker"));
         };
         self.forget(0..first.base);
+        let end_before = self.manifest.end();
         self.rewind()?;
+        let has_rewound = self.manifest.end() < end_before;
+        if has_rewound && let Some(base) = self.first_refilled()? {
+            // The later segments have the records of the holes that remain.
+            self.forget(base..u64::MAX);
+            self.rewind()?;
+        }
         let backed_up = self.manifest.end();
         self.durable = backed_up;
         for (segment, _) in folder.segments.iter().rev() {
@@ -118,7 +126,8 @@ impl Pass<'_, '_> {
                 }
             }
         }
-        Ok(true)
+        // A refilled gap may have been punched again, with its record in a newer segment.
+        Ok(!has_rewound)
     }
 
     /// Forgets all that begins in a range.
@@ -140,6 +149,20 @@ impl Pass<'_, '_> {
         }
         self.forget(self.manifest.end()..u64::MAX);
         Ok(())
+    }
+
+    /// The base of the first segment that has a unit where the backup has a gap. The record that made
+    /// that gap a hole may be truncated.
+    fn first_refilled(&self) -> Result<Option<u64>, Failure> {
+        for (segment, _) in &self.folder.segments {
+            for gap in self.manifest.gaps(range_of(*segment)) {
+                let cursor = SegmentCursor::open(self.folder, *segment)?;
+                if cursor.is_some_and(|mut it| it.has_unit(gap)) {
+                    return Ok(Some(segment.base));
+                }
+            }
+        }
+        Ok(None)
     }
 
     fn is_on_disk(&self, unit: UnitMark) -> Result<bool, Failure> {
