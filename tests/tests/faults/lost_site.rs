@@ -117,6 +117,13 @@ fn suffer(
         Process::spawn(&format!("backup-{number}"), command).unwrap()
     };
     let mut backups = BACKED_UP.map(start);
+    // A new SeaweedFS takes no object for some seconds, and the faults must meet a backup that exists.
+    for number in BACKED_UP {
+        eventually("there is a first point", || {
+            sleep(Duration::from_millis(500));
+            !host.points(&url(number)).is_empty()
+        });
+    }
     let mut random = Random::new(1);
     for kill in 0..10 {
         // A backup begins with a round, so an early kill interrupts one.
