@@ -23,7 +23,7 @@ const fn subject(name: &'static str, title: &'static str) -> Subject {
 const UNKNOWN: &str = "the cause has not been profiled";
 
 /// All of them, in the order of the page.
-pub const SUBJECTS: [Subject; 33] = [
+pub const SUBJECTS: [Subject; 35] = [
     Subject {
         why_missed: "each segment also has an index and a change of names, which are synced",
         ..subject("write", "The log alone")
@@ -71,11 +71,13 @@ pub const SUBJECTS: [Subject; 33] = [
     subject("runtimes", "The portable runtime"),
     subject("replicas", "Two replicas of each message"),
     subject("moves", "Moving a queue"),
+    subject("backup", "Continuous backup"),
     subject("access", "Access control and TLS"),
     Subject {
         why_missed: "each message passes the gateway, which decodes it and encodes it again",
         ..subject("rocketmq", "RocketMQ's Java client")
     },
+    subject("http", "Sending by HTTP"),
     subject("mirror", "Copying from RocketMQ"),
     Subject {
         why_missed: "queries take a whole core at this rate; the memory has not been profiled",
