@@ -25,6 +25,15 @@ pub enum LineError {
     Invalid(String),
 }
 
+/// What a line says.
+#[derive(Debug)]
+pub struct MessageLine {
+    /// Its message.
+    pub message: Message,
+    /// Its message group, or else its first key, whose last value a compacted topic keeps.
+    pub ordered_by: Option<String>,
+}
+
 #[derive(Deserialize)]
 struct Line {
     schema: Option<u32>,
@@ -46,7 +55,7 @@ pub fn read_json(
     topic: Arc<str>,
     text: &[u8],
     replaced: &[(String, String)],
-) -> Result<Message, LineError> {
+) -> Result<MessageLine, LineError> {
     let read: Line = serde_json::from_slice(text).map_err(|error| {
         // The caller names the line.
         LineError::Invalid(error.to_string().replace(" at line 1 column ", " at column "))
@@ -61,6 +70,7 @@ pub fn read_json(
     };
     let (keys, mut properties) =
         (read.keys.unwrap_or_default(), read.properties.unwrap_or_default());
+    let ordered_by = read.group.as_ref().or(keys.first()).cloned();
     let mut message = Message::new(topic, body).tag(read.tag.unwrap_or_default());
     if keys.len() > KEYS_MAX || properties.len() > PROPERTIES_MAX {
         // RocketMQ's clients may send that many, and what was stored can be stored again.
@@ -80,9 +90,10 @@ pub fn read_json(
         message = message.group(group);
     }
     properties.retain(|name, _| replaced.iter().all(|(other, _)| name != other));
-    Ok(properties
+    let message = properties
         .into_iter()
-        .fold(message.keys(keys), |it, (name, value)| it.property(name, value)))
+        .fold(message.keys(keys), |it, (name, value)| it.property(name, value));
+    Ok(MessageLine { message, ordered_by })
 }
 
 /// A line with our schema may have further fields, also those of a later release. In any other, an

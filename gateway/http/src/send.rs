@@ -11,8 +11,8 @@ use crate::query::Query;
 use crate::{json_text, to_json};
 use hyper::StatusCode;
 use ringmq::{Message, Producer, SendReceipt, SendStatus};
-use ringmq_inspect::message_json::read_json;
-use serde::{Deserialize, Serialize};
+use ringmq_inspect::message_json::{MessageLine, read_json};
+use serde::Serialize;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,20 +29,6 @@ pub(crate) struct SendOptions {
     message_id: Option<String>,
     delay: Option<Duration>,
     priority: Option<u32>,
-}
-
-/// A message of a batch.
-pub(crate) struct BatchLine {
-    message: Message,
-    /// Its message group, or else its first key, whose last value a compacted topic keeps.
-    ordered_by: Option<String>,
-}
-
-/// A [`Message`] does not show these.
-#[derive(Deserialize)]
-struct OrderFields {
-    group: Option<String>,
-    keys: Option<Vec<String>>,
 }
 
 #[derive(Serialize)]
@@ -83,7 +69,7 @@ impl SendOptions {
     }
 
     /// Reads JSON Lines.
-    pub(crate) fn batch(&self, body: &[u8]) -> Result<Vec<BatchLine>> {
+    pub(crate) fn batch(&self, body: &[u8]) -> Result<Vec<MessageLine>> {
         let mut messages = Vec::new();
         let lines = json_text(body)?.split(|byte| *byte == b'\n').enumerate();
         for (index, line) in lines.filter(|(_, line)| !line.trim_ascii().is_empty()) {
@@ -92,7 +78,8 @@ impl SendOptions {
                     format!("the batch has more than {BATCH_MESSAGES_MAX} messages: split it");
                 return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }
-            let message = read_json(Arc::clone(&self.topic), line, &[]).map_err(|error| {
+            let read = read_json(Arc::clone(&self.topic), line, &[]);
+            let MessageLine { message, ordered_by } = read.map_err(|error| {
                 let is_joined =
                     line.len() == body.len() && line.windows(2).any(|pair| pair == b"}{");
                 let advice =
@@ -107,10 +94,7 @@ impl SendOptions {
                 );
                 return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
             }
-            let OrderFields { group, keys } =
-                serde_json::from_slice(line).map_err(Problem::bad_request)?;
-            let ordered_by = group.or_else(|| keys?.into_iter().next());
-            messages.push(BatchLine { message: self.apply(message), ordered_by });
+            messages.push(MessageLine { message: self.apply(message), ordered_by });
         }
         Ok(messages)
     }
@@ -150,7 +134,7 @@ pub(crate) async fn one(producer: &Producer, message: Message) -> Result<String>
 /// Sends each message to its own queue: an export has many message groups, keys and priorities.
 pub(crate) async fn batch(
     producer: &Producer,
-    lines: Vec<BatchLine>,
+    lines: Vec<MessageLine>,
     send_timeout: Duration,
 ) -> Result<String> {
     let count = lines.len();

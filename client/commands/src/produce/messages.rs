@@ -44,7 +44,9 @@ impl Messages<'_> {
     pub(super) fn read(&self, line: Bytes) -> Result<Message, Failure> {
         let (args, topic) = (self.args, Arc::clone(&self.topic));
         let mut message = match (args.input, &args.key_separator) {
-            (Input::Json, _) => read_json(topic, &line, &args.properties).map_err(with_advice)?,
+            (Input::Json, _) => {
+                read_json(topic, &line, &args.properties).map_err(with_advice)?.message
+            }
             (_, Some(separator)) => keyed(topic, &line, separator)?,
             (_, None) => Message::new(topic, line),
         };
