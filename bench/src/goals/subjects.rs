@@ -71,7 +71,7 @@ pub const SUBJECTS: [Subject; 35] = [
     subject("runtimes", "The portable runtime"),
     subject("replicas", "Two replicas of each message"),
     subject("moves", "Moving a queue"),
-    subject("backup", "Continuous backup"),
+    Subject { why_missed: UNKNOWN, ..subject("backup", "Continuous backup") },
     subject("access", "Access control and TLS"),
     Subject {
         why_missed: "each message passes the gateway, which decodes it and encodes it again",
