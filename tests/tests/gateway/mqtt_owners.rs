@@ -119,6 +119,8 @@ fn retained_messages_survive_a_purge_and_end_with_their_user() {
     cluster.ok(&["topic", "purge", "mqtt"]);
     cluster.ok(&["user", "rm", "dev"]);
     create_user(&cluster);
+    // Until the gateway ends this connection, a login would be one of the deleted user.
+    while dev.read().is_some() {}
     refresh_users(&gateway);
     assert_eq!(root.subscribe("dev/#", 1), 1);
     assert_eq!(root.arrived().unwrap().body, b"root");
