@@ -173,6 +173,7 @@ impl Admin {
                         Some(known) => {
                             known.messages += figures.messages;
                             known.handled += figures.handled;
+                            known.pending += figures.pending;
                             known.bytes += figures.bytes;
                             known.stored += figures.stored;
                             known.last_stored_at = known.last_stored_at.max(figures.last_stored_at);
